@@ -33,7 +33,7 @@ def find_answer(
     with_traceback: bool,
     publisher: ChildPublisher | None = None,
 ) -> Answer:
-    """Call the inquiry's reconcile function in this thread, and return the answer for Orbit. Never raises."""
+    """Call the reconcile function in this thread. Never raises."""
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
     context = Context(
@@ -90,8 +90,7 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     if handler is None or reconciler is None or inquiry.kind != reconciler.kind:
         option = "atomic" if inquiry.kind == "ATOMIC" else "reconcile"
         raise ConfigError(f"on this worker, {context.task.handler} does not have the option {option}")
-    # `handler.checked_payload` would raise Fail for an invalid payload. That would count as the answer FAILED, although
-    # it says nothing about the work.
+    # `checked_payload` would raise Fail for an invalid payload, which would count as the finding FAILED.
     payload = context.task.payload if handler.reader is None else handler.reader(context.task.payload)
     return partial(reconciler.function, context, payload)
 

@@ -10,8 +10,8 @@ from functools import partial
 
 from orbit_sdk.errors import OrbitError
 
-# A job runs until the event is set, and returns soon afterwards. It may return earlier if it has nothing left to do.
-# Checking the event, or waiting for it, shows that the job does not hang.
+# A job must return soon after the event is set, and may return earlier. Checking the event, or waiting for it, shows
+# that the job does not hang.
 Job = Callable[[threading.Event], None]
 
 _log = logging.getLogger("orbit_sdk.worker")
@@ -33,8 +33,8 @@ def in_background(
 ) -> Iterator[None]:
     """Run `jobs` in threads for the duration of the block. Afterwards, wait up to `join_seconds` for each.
 
-    A job that crashes is restarted. If one keeps crashing or hangs, another thread calls `on_failure` until the
-    block ends. The block then raises OrbitError.
+    A job that crashes is restarted. If one keeps crashing, hangs or raises JobFailed, another thread calls `on_failure`
+    until the block ends. The block then raises OrbitError.
     """
     ended = threading.Event()
     changed = threading.Event()
@@ -62,8 +62,7 @@ def in_background(
 class _WatchedEvent(threading.Event):
     """The event that tells a job to stop. It measures how long the job has neither checked it nor waited for it."""
 
-    # `_watch` adds to this on each of its rounds. Unlike a clock, that leaves out time during which the whole process
-    # is frozen.
+    # `_watch` adds to this. Unlike a clock, it leaves out time during which the whole process is frozen.
     unchecked_seconds = 0.0
 
     def is_set(self) -> bool:
@@ -129,7 +128,7 @@ def _watch(
             if runner.failure is not None:
                 on_failure()
                 _log.error("Stopping, because %s.", runner.failure)
-                # `on_failure` is repeated, because a worker that has yet to start ignores a request to stop.
+                # A worker that has yet to start ignores a request to stop, so the call is repeated.
                 while not ended.wait(REMIND_SECONDS):
                     on_failure()
                 return

@@ -84,7 +84,7 @@ class Child:
 
     @property
     def has_died_idle(self) -> bool:
-        """Whether this idle child has exited. It sends nothing, so only its exit makes the pipe readable."""
+        # An idle child sends nothing, so only its exit makes the pipe readable.
         try:
             return self._pipe.poll()
         except OSError:  # Windows reports the end of a pipe in this way.

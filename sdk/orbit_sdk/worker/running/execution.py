@@ -1,4 +1,4 @@
-"""Runs one handler, in a thread, an event loop or a child process, and turns its result or exception into a report."""
+"""Runs one handler, and turns its result or exception into a report."""
 
 import asyncio
 import contextvars
@@ -85,10 +85,9 @@ async def execute_coroutine(
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:
-    """Announce the running handler's result before the handler returns it.
+    """Announce the running handler's result early, as a Django task does before it sends `task_finished`.
 
-    A Django task's handler calls this before it sends `task_finished`, whose receivers may block. `has_receivers` makes
-    the worker wait longer for them.
+    `has_receivers` makes the worker wait longer for that signal's receivers, which may block.
     """
     ending = _ending.get()
     if ending is not None:
@@ -157,7 +156,7 @@ def _log_error(error: BaseException, context: Context) -> None:
 
 
 def _exception_to_report(error: BaseException) -> BaseException:
-    """Choose the exception to report if `error` is a group, as a TaskGroup raises. Otherwise return `error`."""
+    """Choose the exception to report from a group, as a TaskGroup raises."""
     leaves = _leaves(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):

@@ -18,7 +18,7 @@ class ThreadPool:
     """At most `size` daemon threads, started on demand. Jobs must not raise.
 
     A job goes to the thread that became idle last. If the threads took turns under a light load, each one's database
-    connection would have been unused for so long that it needed a check before every task.
+    connection would be idle for long enough to need a check before every task.
 
     Not a ThreadPoolExecutor: for tasks of microseconds, a future per attempt costs more than the task.
     """
@@ -47,7 +47,7 @@ class ThreadPool:
         self._start_thread()
 
     def retire_one(self) -> None:
-        """End one thread, because a stuck one that was replaced is available again. `_usable` stays the same."""
+        """End one thread, because a replaced one is available again. `_usable` stays the same."""
         self._assign(None)
 
     def _start_thread(self) -> None:
@@ -78,7 +78,7 @@ class ThreadPool:
             del job  # An idle thread must not keep its last task in memory.
 
     def stop(self, *, timeout: float) -> None:
-        """End idle threads. Busy ones are waited for at most `timeout` seconds and then abandoned."""
+        """End idle threads, and abandon those that are still busy after `timeout` seconds."""
         for _ in self._threads:
             self._assign(None)
         deadline = time.monotonic() + timeout
@@ -109,7 +109,7 @@ class CoroutineLoop:
         self._loop.call_soon_threadsafe(self._start, key)
 
     def withdraw(self, key: str) -> bool:
-        """Discard a coroutine unless it has begun. Returns whether it was discarded."""
+        """Discard a coroutine unless it has begun, and return whether it was discarded."""
         coroutine = self._waiting.pop(key, None)
         if coroutine is None:
             return False
@@ -140,7 +140,7 @@ class CoroutineLoop:
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run the loop until `stop`. A task can end `run_forever` by raising SystemExit or KeyboardInterrupt."""
+        # An asyncio task can end `run_forever` by raising SystemExit or KeyboardInterrupt.
         while not self._stopped:
             with errors_printed("an asyncio task", also=KeyboardInterrupt):
                 loop.run_forever()

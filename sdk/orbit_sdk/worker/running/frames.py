@@ -3,9 +3,8 @@
 An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
 garbage collection would free such a cycle, and its timing ignores how large the objects are.
 
-The two usual remedies do not work here. `traceback.clear_frames` would close a suspended generator that passed the
-exception on. Dropping `__traceback__` frees nothing while a log handler keeps the record, and takes the traceback from
-code that kept the exception.
+`traceback.clear_frames` would miss the exception's causes and the callers of its frames. Dropping `__traceback__` frees
+nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
 """
 
 import gc
@@ -41,8 +40,7 @@ def release_locals(*errors: BaseException, keep: BaseException | None = None) ->
 
 
 def _clear(frame: FrameType) -> bool:
-    # Clearing would close a suspended coroutine, such as the reader of a shared connection. The garbage collector
-    # tracks a frame only after it has finished.
+    # A suspended coroutine still needs its frame. The garbage collector tracks a frame only after it has finished.
     if frame.f_code.co_flags & _SUSPENDABLE and not gc.is_tracked(frame):
         return False
     try:

@@ -1,7 +1,6 @@
 """Gives each inquiry a thread, so that a reconcile function that hangs takes no slot and delays no other task.
 
-An async reconcile function must run in the same event loop as its task, because async HTTP or database clients work
-only in the loop in which they have connected.
+An async reconcile function must run in its task's event loop, because async clients work only where they connected.
 """
 
 import asyncio

@@ -7,7 +7,7 @@ But a task that blocks the shared loop delays all the others. A watching thread 
 the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt, unless it keeps
 sockets open in the shared one.
 
-"Task" and `name` mean an Orbit task and its handler's name, unless the text says "asyncio task".
+"Task" alone means an Orbit task, and `name` is its handler's name.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the
 @dataclass
 class _History:
     blocked_seconds: float = 0.0  # summed over consecutive attempts that have blocked the loop
-    is_blocking: bool = False  # `blocked_seconds` has reached BLOCKING_SECONDS. This is never reset.
+    is_blocking: bool = False  # This is never reset.
     keeps_connections: bool = False  # An attempt has left a socket open, which is bound to the shared loop.
 
 
@@ -74,8 +74,8 @@ class _LastingLoop:
         self._entry = threading.Lock()
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
-        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}  # the attempt that each asyncio task belongs to
-        self._needs_watching = threading.Event()  # The watching thread sleeps while this is clear.
+        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}
+        self._needs_watching = threading.Event()
         self._blocked_seconds = 0.0  # for how long the loop has not answered the current probe
 
     def _after_fork(self) -> None:
@@ -107,9 +107,9 @@ class _LastingLoop:
     # -- In the attempt's thread
 
     def _enter(self, task: OfferedTask) -> asyncio.AbstractEventLoop | None:
-        """Wait until the shared loop responds, and return it. Return None if the attempt must use a new loop.
+        """Return the shared loop once it responds, or None if the attempt must use a new loop.
 
-        If it returns the loop, the lock `_entry` stays locked until `_await` runs there.
+        If it returns the loop, `_entry` stays locked until `_await` runs there.
         """
         # The caller may be part of an attempt that is already in the loop. Waiting for the loop could then deadlock.
         if _current.get() is not None or is_in_event_loop():
@@ -221,7 +221,7 @@ class _LastingLoop:
 
 
 class _Selector(selectors.DefaultSelector):
-    """The loop's selector, with which asyncio registers each socket that it waits for. It notes who uses it."""
+    """Notes which attempt uses each socket that asyncio waits for."""
 
     def register(self, fileobj: Any, events: int, data: object = None) -> selectors.SelectorKey:
         key = super().register(fileobj, events, data)
@@ -241,7 +241,7 @@ def _inode(descriptor: int) -> int | None:
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
     asyncio.set_event_loop(loop)
-    while True:  # asyncio leaves `run_forever` when a task raises SystemExit or calls `stop`.
+    while True:  # An asyncio task can end `run_forever` with SystemExit or `stop`.
         with errors_printed("an asyncio task", also=KeyboardInterrupt):
             loop.run_forever()
 

@@ -1,4 +1,4 @@
-"""Lets a handler in a child process set an overseer. The Celery integration does so for time limits and slow hooks."""
+"""Lets a handler in a child set an overseer, as the Celery integration does for time limits and slow hooks."""
 
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -17,7 +17,7 @@ class SetOverseer:
     overseer: Overseer | None
 
 
-# The function that sends a message to the worker. A child sets it for each job, and elsewhere it does nothing.
+# A child sets this for each job.
 to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_worker", default=lambda message: None)
 
 

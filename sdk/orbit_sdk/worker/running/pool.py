@@ -1,7 +1,7 @@
-"""Keeps the child processes in which handlers run. A thread of the worker supervises each busy child.
+"""Keeps the children. A thread of the worker supervises each busy one.
 
-Starting and ending a child is slow, so both happen in a thread of their own. A child whose *index* is below the pool's
-`size` is replaced when it ends, and its successor takes over the index. Any other child was started on demand.
+Starting and ending a child is slow, so both happen in a thread of their own. A child whose index is below the pool's
+`size` has a successor with the same index when it ends. Any other child was started on demand.
 """
 
 import enum
@@ -85,7 +85,7 @@ class Pool:
             with_traceback=with_traceback,
             credentials=self.credentials,
         )
-        # A child announces its outcome before its observers run. That outcome counts even if the child then dies.
+        # An announced outcome counts even if the child then dies.
         known_report: Report | None = None
 
         def note_outcome(outcome: Outcome) -> None:
@@ -166,7 +166,7 @@ class Pool:
                 remaining.kill()
 
     def _take(self) -> Child:
-        """Return a child that is ready for a job, and count it as busy. This may wait for one. Raises NotStarted."""
+        """Return a ready child, waiting for one if necessary, and count it as busy. Raises NotStarted."""
         while True:
             with self._lock:
                 # The child that ran last has its pages in the cache, and perhaps a connection.
@@ -174,7 +174,7 @@ class Pool:
                 if future is None:
                     future = self._starting_child()
                 self._idle.remove(future)
-            # A child that this call waits for has only just started, so it is not checked for having died while idle.
+            # A child that has only just started is not checked for having died while idle.
             is_new = not future.done()
             child = future.result()
             with self._lock:

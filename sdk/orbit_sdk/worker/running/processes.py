@@ -1,8 +1,8 @@
-"""What a child process of a `Pool` runs, and the messages that it exchanges with its worker.
+"""What a child runs, and the messages that it exchanges with its worker.
 
-The worker sends a `Job` (one attempt), then `(cancel_reason, lease_ends_at, credentials)` whenever one of those
-changes, and None to make the child exit. The child sends "ready" once. For each job, it sends any log lines, progress
-and `SetOverseer` messages, an `Outcome`, perhaps `Spent`, and last the `Report`.
+The worker sends a `Job`, then `(cancel_reason, lease_ends_at, credentials)` whenever one of those changes, and None to
+make the child exit. The child sends "ready" once. For each job, it sends any log lines, progress and `SetOverseer`
+messages, an `Outcome`, perhaps `Spent`, and last the `Report`.
 
 The child watches the job's lease itself, in case its worker is frozen. When the lease expires, the child cancels the
 handler, and kills itself KILL_SECONDS later. A job with `outlives_lease` should not be killed halfway, so the child
@@ -47,7 +47,7 @@ from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
-PROGRESS_SECONDS = 0.2  # between two progress messages of a child
+PROGRESS_SECONDS = 0.2  # between two progress messages
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 FROZEN_SECONDS = 10.0  # A worker that is silent for this long after a lease has expired counts as frozen.
 EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
@@ -67,21 +67,21 @@ class Job:
 
 @dataclass(frozen=True)
 class Outcome:
-    """A message that announces the report before the observers run. The report follows when the child is free."""
+    """Announces a report, which is sent again when the child is free."""
 
     report: Report | None
     has_receivers: bool = False
 
 
 class Spent:
-    """A message that precedes the last report of a child that has reached a limit of its `Routine`."""
+    """Precedes the last report of a child that has reached a limit of its `Routine`."""
 
 
 @dataclass(frozen=True)
 class Routine:
     """What the children of a pool do besides their jobs. It must be picklable."""
 
-    set_up: Callable[[int], None] | None = None  # gets the child's index in the pool
+    set_up: Callable[[int], None] | None = None  # gets the child's index
     around_job: Callable[[], AbstractContextManager[object]] = fresh_connections
     on_idle: Callable[[], None] | None = None
     max_tasks: int | None = None
@@ -93,10 +93,9 @@ class Routine:
 
 
 class PreparedCall:
-    """Represents a handler's function that the child has yet to load, as for a Django task with `process=True`.
+    """A handler's function that the child has yet to load, as for a Django task with `process=True`.
 
-    The child calls `prepare` before the attempt begins. Loading the project may set up tracing, and the attempt would
-    have no span if that happened only in the call.
+    The child calls `prepare` first, because loading the project may set up the tracing that the attempt's span needs.
     """
 
     def __init__(self, load: Callable[[], Callable[[Context, Any], object]]) -> None:
@@ -242,7 +241,7 @@ class _JobRunner:
                     self._flush_progress()
 
     def _flush_progress(self) -> None:
-        """Send the latest progress if it is unsent. The caller holds the lock."""
+        # The caller holds the lock.
         if self._unsent_progress is not None:
             self._pipe.send(self._unsent_progress)
             self._unsent_progress = None

@@ -1,4 +1,4 @@
-"""Finds handlers that keep running after their attempt has ended. Python cannot kill a thread or a coroutine.
+"""Finds stuck handlers. Python cannot kill a thread or a coroutine.
 
 A stuck handler whose task keeps its place may still succeed, but other tasks may be waiting for it. It is *hopeless*
 once it has outlasted its time limit by far. Only the end of the process then frees that place.
@@ -53,7 +53,7 @@ class StuckHandlers:
         return None
 
     def newly_stuck(self, now: float) -> list[Attempt]:
-        """Return the attempts whose handlers' grace period has ended since the last call, and count them as stuck.
+        """Return the attempts whose grace period has ended since the last call, and count them as stuck.
 
         A lease that expired only by the worker's clock does not count: the server may still accept the result.
         """

@@ -1,7 +1,4 @@
-"""Records a span for each attempt, in the trace of the call that submitted its task, if OpenTelemetry is set up.
-
-OpenTelemetry is used only if the program has imported it already.
-"""
+"""Records a span for each attempt, in its submitter's trace, if the program has already imported OpenTelemetry."""
 
 import sys
 from collections.abc import Iterator

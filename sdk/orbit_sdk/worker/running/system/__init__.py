@@ -2,5 +2,6 @@
 
 The *template* is a copy of the worker from before it had threads or connections, which forks the worker's children.
 The *reaper* is a helper process that kills the worker's descendants when the worker dies. It recognizes them by the
-*mark*, a huge random value of RLIMIT_RSS.
+*mark*, a huge random value of RLIMIT_RSS. A *subreaper* is a process that adopts its orphaned descendants, as PID 1
+does, and a *zombie* is one that has exited, and whose status nobody has collected.
 """

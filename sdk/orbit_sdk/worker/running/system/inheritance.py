@@ -50,9 +50,8 @@ def disown_resources() -> None:
 class ExitHandlers:
     """Decides which `atexit` functions run when a forked child exits.
 
-    The functions that the child registers itself always run. The ones that it inherits from the worker could remove
-    something that the worker still needs, such as a temporary directory. With `keeps_inherited`, they run only if the
-    worker stops too. Without it, they are removed at once.
+    Its own functions always run. Inherited ones could remove something that the worker still needs, such as a temporary
+    directory, so they run only with `keeps_inherited`, and only if the worker stops too.
 
     Python cannot list or skip `atexit` functions, but it calls the newest first. So `_after_own_handlers`, which the
     template registers, runs between the two kinds, and can skip the inherited ones by ending the process.

@@ -24,8 +24,7 @@ class _Reopener:
 
     def __init__(self, handler: logging.FileHandler) -> None:
         self._handler = handler
-        # When the first rotation is due. A handler that rotates by size has no such time.
-        self._first_deadline: int = getattr(handler, "rolloverAt", 0)
+        self._first_deadline: int = getattr(handler, "rolloverAt", 0)  # A handler that rotates by size has none.
 
     def filter(self, record: logging.LogRecord) -> bool:
         self._handler.acquire()

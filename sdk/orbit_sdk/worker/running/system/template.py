@@ -71,7 +71,7 @@ class Template:
 
     @property
     def is_alive(self) -> bool:
-        # The template never writes to this socket, so the socket becomes readable only when the template has exited.
+        # The template never writes to this socket, so only its exit makes it readable.
         return not wait([self._requests], 0)
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class ForkedProcess:
 
 
 class _Forker:
-    """Runs in the template process: forks a child for each request, and reports each child's exit."""
+    """Forks a child for each request, and reports each child's exit."""
 
     def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
         detach_private_descriptors()
@@ -199,7 +199,7 @@ def _answer(channel: Connection, answer: int | OSError) -> None:
 
 
 def _run_and_exit(function: Callable[[], None]) -> NoReturn:
-    """Call the function and end the process. A forked process must never return into the code that forked it."""
+    # A forked process must never return into the code that forked it.
     status = 1
     try:
         function()

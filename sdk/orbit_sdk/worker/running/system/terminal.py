@@ -17,8 +17,8 @@ def leave_terminal() -> None:
     if os.isatty(0):
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), 0)
-    # These two signals stop a background job that uses the terminal. They are both ignored and blocked, because either
-    # measure alone can be undone: a shell unblocks signals, and a password prompt sets its own handlers.
+    # These signals are both ignored and blocked, because either measure alone can be undone: a shell unblocks signals,
+    # and a password prompt sets its own handlers.
     for number in (signal.SIGTTIN, signal.SIGTTOU):
         signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_BLOCK, [number])

@@ -1,7 +1,4 @@
-"""Collects the exit statuses of orphans that this process adopts as PID 1 or as a subreaper, as an init would.
-
-A *subreaper* is a process that has asked Linux to make it the parent of its orphaned descendants. A *zombie* is a
-process that has exited, and whose status nobody has collected.
+"""Collects the zombies that this process adopts as PID 1 or as a subreaper, as an init would.
 
 Waiting for any child would steal the statuses of the children that the program itself has started, and `subprocess`
 would report those as 0. Linux gives orphans to the main thread, so only that thread's children are collected, and only
@@ -32,11 +29,11 @@ class OwnChildren:
     """
 
     def __init__(self) -> None:
-        # An *owner* is the object, such as a `Popen`, through which the program waits for a child. The key is its `id`.
+        # An *owner* is the object, such as a `Popen`, through which the program waits for a child.
         self._owners: WeakValueDictionary[int, object] = WeakValueDictionary()
         self._record_instances(subprocess.Popen)
         self._record_instances(child_handle_class())  # the equivalent of `Popen` in `multiprocessing`
-        # These children were started before the recording began, so any of them may have an unrecorded owner.
+        # Any child from before the recording may have an unrecorded owner.
         self._earlier = _all_children()
 
     def pids(self) -> set[int]:

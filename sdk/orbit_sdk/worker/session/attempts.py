@@ -16,13 +16,11 @@ from orbit_sdk.worker.outcomes import Cancelled, Report
 
 
 class Phase(enum.Enum):
-    """The phases of an attempt in its worker.
+    """The phases of an attempt in its worker. A started offer is STARTED_AHEAD while it waits for a slot.
 
     OFFERED ── start sent ► STARTING ── STARTED ► RUNNING ── handler ended ► REPORTING ── committed ► (removed)
                         STARTED_AHEAD ── slot free ► RUNNING
                         STARTED_AHEAD ── not needed ► RELEASING ── released ► (removed)
-
-    An attempt is STARTED_AHEAD if the server started it with the offer, and it waits for a slot.
     """
 
     OFFERED = "offered"
@@ -57,10 +55,9 @@ class Attempt:
     finish_awaits_progress: bool = False
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
-    log: LogBuffer | None = None  # The log lines that were not sent yet.
+    log: LogBuffer | None = None  # Not sent yet.
     report: Report | None = None
     report_rejected: bool = False  # The server has already replied INVALID to a report.
-    # Its start is sent with this attempt's `finish`.
     successor: Attempt | None = None
 
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
@@ -76,7 +73,7 @@ class Attempt:
 
     # What is known about the steps with `once=True`, in case the lease is lost.
     open_step: str | None = None  # The latest such step that has begun. Its result is sent even without a lease.
-    # Such a step has a reconcile function. That function must not be called while the handler may still do the work.
+    # Such a step has a reconcile function, which must not be called while the handler may still do the work.
     has_reconciled_step: bool = False
 
     def __repr__(self) -> str:

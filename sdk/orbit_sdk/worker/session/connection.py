@@ -27,9 +27,9 @@ class Connection:
     hello_sent_at: float = 0.0
     last_received_at: float = 0.0
     next_heartbeat_at: float = 0.0
-    # How many attempts the server was told to send. None after a failed `resize`, so that the worker sends another.
+    # None after a failed `resize`, so that the worker sends another.
     announced_capacity: int | None = None
-    announced_reserve: int = 0  # How many of those are the reserve.
+    announced_reserve: int = 0  # The part of that capacity that is the reserve.
 
     accepts_logs: bool = False  # A server that is set to keep no task logs accepts none.
     is_server_too_old: bool = False  # The server has refused the `hello`, because it is older than this SDK.

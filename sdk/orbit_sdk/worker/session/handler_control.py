@@ -19,8 +19,6 @@ class Host(Protocol):
 
 
 class HandlerControl:
-    """Starts and cancels handlers through the host, and updates the slots to match."""
-
     def __init__(self, host: Host, slots: Slots, late: LateWork, get_profile: Callable[[], Profile]) -> None:
         self._host = host
         self._slots = slots
@@ -28,7 +26,6 @@ class HandlerControl:
         self._get_profile = get_profile
 
     def run(self, attempt: Attempt, now: float) -> None:
-        """Start the handler of an attempt that has a lease, unless that lease has already ended."""
         if now >= attempt.lease_ends_at:
             # This process was frozen or suspended, and another worker may be running the task by now.
             self.discard(attempt, "left_to_its_lease")
@@ -40,7 +37,6 @@ class HandlerControl:
             self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def cancel_expired(self, now: float) -> None:
-        """Cancel each handler whose lease has expired by the worker's clock. Its attempt is still renewed."""
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
@@ -59,7 +55,7 @@ class HandlerControl:
         has_reconcile_function = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
         if attempt.phase is Phase.RUNNING and (has_reconcile_function or attempt.reports_its_end):
             self._late.running.add(attempt)
-        if not attempt.expired:  # Otherwise `cancel_expired` has cancelled the handler already.
+        if not attempt.expired:  # Otherwise `cancel_expired` has cancelled it.
             self._cancel_without_lease(attempt)
 
     def _cancel_without_lease(self, attempt: Attempt) -> None:

@@ -1,7 +1,6 @@
 """Takes inquiries from the server and sends their answers.
 
-The server announces that some are due. The worker fetches them one at a time with `inquire`, calls the reconcile
-function for each, and sends an `answer`.
+When the server announces that some are due, the worker fetches them one at a time with `inquire`.
 """
 
 from collections import deque
@@ -20,7 +19,7 @@ SLOW_SECONDS = 5.0  # After this long, a call is *slow*, and delays neither othe
 
 @dataclass(frozen=True, eq=False)
 class Inquiry:
-    """One question from the server about a task, one of its steps, or its completion record."""
+    """A question about a task, one of its steps, or its completion record."""
 
     inquiry_id: str
     kind: str
@@ -42,7 +41,7 @@ class Inquiries:
         # The inquiries that count against CALLS_MAX, each with the time at which its call becomes slow.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
-        self._unsent: deque[Inquiry] = deque()  # The keys of `_answers` that must be sent, or sent again.
+        self._unsent: deque[Inquiry] = deque()  # Keys of `_answers`.
 
     @property
     def idle(self) -> bool:
@@ -54,7 +53,7 @@ class Inquiries:
         self._unsent = deque(self._answers)
 
     def expire(self, now: float) -> None:
-        """Stop counting the calls that have run for SLOW_SECONDS. Their answers are still sent."""
+        """Stop counting slow calls. Their answers are still sent."""
         self._slow_at = {inquiry: slow_at for inquiry, slow_at in self._slow_at.items() if now < slow_at}
 
     def answer(self, inquiry: Inquiry, answer: Answer) -> None:
@@ -74,7 +73,6 @@ class Inquiries:
         return frames
 
     def on_inquired(self, message: server_frames.Inquired, numbers: Numbers, now: float) -> None:
-        """Take the inquiry in a reply to `inquire`. A reply without one means that no more are due."""
         self._is_asking = False
         sent = message.inquiry
         if sent is None:

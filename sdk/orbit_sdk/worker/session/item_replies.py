@@ -66,12 +66,11 @@ class ItemReplies:
             self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item.code)
 
     def _on_released(self, attempt: Attempt, item: frames.ReleaseResult, sent_at: float, now: float) -> None:
-        """Forget an offer that the server had started. Any other offer was forgotten when its release was queued."""
+        """Forget a started offer. Any other was forgotten when its release was queued."""
         if attempt.phase is Phase.RELEASING:
             self._slots.remove(attempt)
 
     def _on_renewed(self, attempt: Attempt, item: frames.RenewResult, sent_at: float, now: float) -> None:
-        # This renewal may have carried the last progress, for which the attempt's `finish` was waiting.
         finish_after_progress(attempt, self._outgoing)
         if isinstance(item, frames.RenewedItem):
             attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
@@ -89,7 +88,7 @@ class ItemReplies:
         # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
     def _on_stepped(self, report: StepReport, item: frames.StepResult, sent_at: float, now: float) -> None:
-        """Wake the handler that waits for a step report. It gets an exception if the step was not recorded."""
+        """Wake the handler that waits for this report."""
         self._late.steps.discard(report)  # It has been answered, so it is not resent as a late result.
         if not report.is_pending:
             return

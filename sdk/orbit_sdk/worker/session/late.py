@@ -11,7 +11,7 @@ class LateWork:
     # The attempts whose handlers still run. The server refuses their renewals, but learns from them that the task's
     # retry, or the next task with its key, must wait.
     running: set[Attempt] = field(default_factory=set)
-    finishes: set[Attempt] = field(default_factory=set)  # The attempts whose late outcome is not acknowledged.
+    finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
     # The unacknowledged results of steps with `once=True`. They are sent even if the lease is lost in the meantime.
     steps: set[StepReport] = field(default_factory=set)
 

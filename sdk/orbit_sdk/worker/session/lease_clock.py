@@ -7,8 +7,7 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.worker.session.attempts import Attempt
 
 FINISH_GRACE_SECONDS = 5.0  # A lease ends at most this long after its attempt's timeout.
-# An attempt's `hard_deadline` is its timeout plus that grace period. A handler that still runs this long after the hard
-# deadline is killed, or its slot is given to another attempt.
+# A handler that still runs this long after its `hard_deadline` is killed, or its slot is given to another attempt.
 OVERDUE_SECONDS = 1.0
 
 if hasattr(time, "CLOCK_BOOTTIME"):  # On Linux, time.monotonic() stops while the machine is suspended.
@@ -29,7 +28,7 @@ class LeaseClock:
         self._server_offset = math.inf  # An upper bound on the server's clock minus the worker's. Infinite until known.
 
     def synchronize(self, server_time: str, requested_at: float) -> None:
-        """Update the offset from a reply. The server read its clock after `requested_at`, so this is an upper bound."""
+        # The server read its clock after `requested_at`, so the offset is an upper bound.
         self._server_offset = parse_instant(server_time).timestamp() - requested_at
 
     def server_time(self, now: float) -> float:
@@ -54,5 +53,4 @@ class LeaseClock:
         return min(sent_at + self.lease_seconds, attempt.hard_deadline)
 
     def end_if_offered(self, attempt: Attempt, lease_until: str) -> float:
-        """Return the end of a lease that came with the offer, converted from the server's clock."""
         return min(parse_instant(lease_until).timestamp() - self._server_offset, attempt.hard_deadline)

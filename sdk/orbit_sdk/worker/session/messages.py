@@ -96,7 +96,7 @@ class Request:
 
 
 class Requests:
-    """Assigns sequence numbers to a session's requests, and keeps each one until the server replies."""
+    """Numbers a session's requests, and keeps each one until the server replies."""
 
     def __init__(self) -> None:
         self.frame_bytes_max = FRAME_BYTES_MAX
@@ -223,14 +223,14 @@ def release_item(attempt: Attempt) -> worker_frames.ReleaseItem:
 
 
 def log_item(attempt: Attempt) -> worker_frames.LogItem:
-    """Remove the attempt's unsent log lines, and return them as an item of `log`."""
+    """Remove the attempt's unsent log lines, and return them as an item."""
     unsent, attempt.log = attempt.log or LogBuffer(), None
     dropped = min(unsent.dropped, worker_frames.LOG_LINES_DROPPED_MAX)
     return worker_frames.LogItem(attempt.attempt_id, attempt.fencing_token, unsent.text, dropped)
 
 
 def renewal_item(attempt: Attempt) -> worker_frames.RenewItem:
-    """Remove the attempt's unsent progress, if any, and return an item of `renew`."""
+    """Remove the attempt's unsent progress, if any, and return it in the item."""
     unsent, attempt.progress = attempt.progress, None
     progress = None if unsent is None else worker_frames.Progress(*unsent)
     return worker_frames.RenewItem(attempt.attempt_id, attempt.fencing_token, progress)

@@ -1,8 +1,7 @@
 """Assigns each offer to a slot, or releases it to the server.
 
-An offer that the server has started already has a lease, and runs as soon as a slot is free. The worker must ask to
-start any other. It does so in the `finish` that frees the slot, if that is still unsent, so that the server commits
-both together. Otherwise it sends a `start`.
+A started offer runs as soon as a slot is free. Any other is started in the `finish` that frees its slot, if that is
+still unsent, so that the server commits both together. Otherwise it gets a `start` of its own.
 """
 
 import math
@@ -53,7 +52,7 @@ class Offers:
             elif slots.has_settled_slot:
                 self._outgoing.starts.append(self._begin_start(now))
             else:
-                return  # The server still counts each free slot as occupied, until it has committed a `finish`.
+                return
 
     def _begin_start(self, now: float) -> Attempt:
         attempt = self._slots.take_offer()
@@ -71,7 +70,7 @@ class Offers:
             self.release(waiting)
 
     def release(self, offers: Iterable[Attempt]) -> None:
-        """Return offers to the server. A started offer has a lease, so it stays in `slots` until the server replies."""
+        # A started offer has a lease, so it stays in `slots` until the server replies.
         for attempt in offers:
             if attempt.phase is Phase.STARTED_AHEAD:
                 attempt.phase = Phase.RELEASING

@@ -59,7 +59,7 @@ class Outgoing:
         return attempt.attempt_id not in self.logs
 
     def next_finishes(self) -> Iterator[Attempt]:
-        """Yield the finished attempts that will be reported soon, so that their `finish` can start another attempt.
+        """Yield the attempts that will be reported soon, so that their `finish` can start a successor.
 
         A `finish` behind more than WINDOW_BYTES of results is left out, because its start would wait for their replies.
         """

@@ -6,14 +6,14 @@ The worker passes in connection events (`connected`, `receive`, `disconnected`) 
 A task normally takes this path:
 
 1. The server offers it (`_on_offer`), and it waits for a slot.
-2. `frames` sends `start`, and the handler runs once the server has replied. A worker with a slot for every offer can
-   skip this: it lets the server start retryable tasks with the offer.
+2. `frames` sends `start`, and the handler runs once the server has replied. A started offer skips this. The server
+   makes those only for retryable tasks, and only to a worker with a slot for every offer.
 3. While the handler runs, `frames` renews the attempt's lease.
 4. `report` queues the outcome, and `frames` sends it in a `finish`.
 
 A lease does not depend on a connection. After a reconnect, the worker renews its leases, and resends each unanswered
-`start` and `finish`. Both are idempotent. The worker times a lease from when it sent the request, so a handler is
-cancelled before another worker can get the task.
+`start` and `finish`, which are idempotent. It times a lease from when it sent the request, so a handler is cancelled
+before another worker can get the task.
 """
 
 import enum
@@ -193,7 +193,6 @@ class WorkerProtocol:
             raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error!r}") from error
 
     def _on_offer(self, message: server_frames.Offer, now: float) -> None:
-        """Take an offer. It is a reservation that the worker must start, unless the server has `started` it."""
         task = members_of(message.task, self._numbers)
         attempt = Attempt(message.attempt_id, message.fencing_token, task, offered_at=now)
         self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
@@ -218,7 +217,6 @@ class WorkerProtocol:
         It already has a lease, so it takes a free slot even during a drain or a pause, when `may_wait` is false.
         """
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
-        # A task of this worker may have just asked for a hold on the queue, which the server did not know yet.
         is_held = self.offers.is_held(attempt)
         # Without a reserve, the server starts an offer only if the worker has announced a slot for it.
         runs_at_once = is_first_in_queue or self.offers.reserve is None
@@ -353,9 +351,9 @@ class WorkerProtocol:
     # -- Timers
 
     def expire(self, now: float) -> None:
-        """Cancel handlers whose lease has expired by the worker's clock. Call it regularly, connected or not.
+        """Cancel handlers whose lease has expired. Call it regularly, connected or not.
 
-        Their leases are still renewed while they run: if the server accepts that, no other worker gets the task.
+        They are still renewed while they run: if the server accepts that, no other worker gets the task.
         """
         self.inquiries.expire(now)
         self._control.cancel_expired(now)
@@ -367,7 +365,6 @@ class WorkerProtocol:
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
         if attempt.reports_its_end and has_given_up_lease:
-            # The server delays a retry, or the next task with its key, until this handler's end is reported.
             self.slots.remove(attempt)
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):
@@ -390,10 +387,9 @@ class WorkerProtocol:
             self._outgoing.progress.append(attempt)
 
     def report_late(self, attempt: Attempt, report: Report | None) -> None:
-        """Send the outcome of a handler that ended after it had lost its lease.
+        """Send a late result. Unless it resolves the UNKNOWN task, the server keeps it as evidence for an operator.
 
-        A success can resolve the UNKNOWN task. Otherwise, the server keeps the outcome as evidence for an operator. A
-        handler that merely stopped on request has no outcome to send, but the server may be waiting for its end.
+        A handler that merely stopped on request has no outcome to send, but the server may be waiting for its end.
         """
         self._late.running.discard(attempt)
         has_outcome = report is not None and report.outcome in ("SUCCEEDED", "FAILED")

@@ -1,12 +1,9 @@
-"""Decides the size of a worker's *reserve*: the tasks that it takes beyond its slots.
+"""Decides the size of a worker's reserve.
 
-Without a reserve, a slot is idle from one task's finish until the offer of the next. That time is called a *refill*.
-With a reserve, the next task is there already. But no other worker can run a task while it waits in the reserve, so the
-reserve should have only what this worker will start soon.
+A *refill* is the time from one task's finish until the offer of the next, during which a slot without a reserve is
+idle. No other worker can run a task that waits in the reserve, so it should have only what this worker will start soon.
 
-The reserve is therefore sized to last for COVERED_SECONDS at the recent rate of finishes, and is released if its tasks
-wait for too long. The periods below are extended by the measured refill, so that a slow server does not look like a
-slow task.
+The periods below are extended by the measured refill, so that a slow server does not look like a slow task.
 """
 
 import math
@@ -23,11 +20,11 @@ STALL_SECONDS_MAX = 0.07
 # is twice as long as the reserve is meant to last.
 WAIT_SECONDS_MAX = 0.2
 REFILL_SECONDS_MAX = 0.2  # The estimate is capped, so that a slow database does not make a worker hoard tasks.
-REVIEW_SECONDS = 0.02  # How often the size of a reserve that is not empty is computed again.
+REVIEW_SECONDS = 0.02  # Between two reviews of a reserve that is not empty.
 SUSPENSION_SECONDS = 1.0  # How long the reserve stays empty after the offer of a limited task.
 TASKS_PER_SLOT_MAX = 6
 _AVERAGED_REFILLS = 16  # Each new refill has a weight of one in this many in the moving average.
-_GROWTH_MIN = 1.25  # The reserve grows only by more than this factor, and shrinks only to half or less.
+_GROWTH_MIN = 1.25
 
 
 class Reserve:
@@ -35,17 +32,14 @@ class Reserve:
 
     def __init__(self, concurrency: int) -> None:
         self.size = 0
-        self.review_at = math.inf  # When `review` is due. An empty reserve needs no timer.
+        self.review_at = math.inf  # An empty reserve needs no timer.
         self._size_max = min(TASKS_PER_SLOT_MAX * concurrency, CAPACITY_MAX - concurrency)
         self._finished_at: deque[float] = deque()
         self._refill_seconds = 0.0  # A moving average.
         self._suspended_until = -math.inf
 
     def task_finished(self, now: float, reply_seconds: float) -> None:
-        """Note a committed finish, whose reply took `reply_seconds`.
-
-        A refill is estimated at twice that, because the claim that follows a finish takes about as long again.
-        """
+        # A refill is estimated at twice `reply_seconds`, because the claim after a finish takes about as long.
         self._finished_at.append(now)
         latest_refill_seconds = min(2 * reply_seconds, REFILL_SECONDS_MAX)
         self._refill_seconds += (latest_refill_seconds - self._refill_seconds) / _AVERAGED_REFILLS
@@ -62,7 +56,7 @@ class Reserve:
         self._review_if_empty(now)
 
     def _review_if_empty(self, now: float) -> None:
-        """Make a review due if the reserve is empty. It then has no timer, and the worker is awake now anyway."""
+        # An empty reserve has no timer, and the worker is awake now anyway.
         if self.size == 0:
             self.review_at = now
 

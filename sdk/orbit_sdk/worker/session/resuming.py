@@ -1,7 +1,7 @@
 """Resumes a session on a new connection.
 
-Any message may have been lost with the previous connection. So `welcome` lists the attempts that the server has for the
-session (its member `held`), and the worker compares that list with its own.
+Any message may have been lost with the previous connection, so the worker compares its attempts with the server's,
+which `welcome` lists in `held`.
 """
 
 from collections.abc import Mapping
@@ -64,7 +64,7 @@ class Resumption:
         """Release an attempt that only the server lists, unless its handler may have run."""
         attempt_id = item.attempt_id
         if item.state == "RESERVED":
-            # The task is unknown here, hence `{}`. A release needs only the id and the token.
+            # A release needs only the id and the token, and not the task.
             self._outgoing.releases.append(Attempt(attempt_id, item.fencing_token, {}))
         elif was_never_received:
             # The server started it with an offer that never arrived, so no handler has run. It is released, because

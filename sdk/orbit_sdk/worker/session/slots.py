@@ -20,16 +20,15 @@ class Slots:
     An attempt occupies a slot from when its `start` is sent until its handler returns. It stays in the table until the
     server acknowledges its result or its lease is lost.
 
-    The server counts an attempt as running until it has committed the `finish`. Until then the slot is free but not
-    *settled*, and no separate `start` should use it. If that start were committed first and the worker then crashed,
-    two tasks could become UNKNOWN for one slot.
+    A separate `start` needs a settled slot. If it were committed before the `finish` and the worker then crashed, two
+    tasks could become UNKNOWN for one slot.
     """
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
         self.max_starts = max_starts
         self.started = 0  # All handlers that were ever started.
         self.concurrency = concurrency
-        self.policy = Policy.AGED  # The namespace's policy. Under AGED, offers start in the order of their arrival.
+        self.policy = Policy.AGED  # The namespace's policy.
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
@@ -91,7 +90,6 @@ class Slots:
         heapq.heappush(self._offers, _QueuedOffer(-priority, self._offer_count, attempt))
 
     def next_offer(self) -> Attempt | None:
-        """Return the offer that gets the next slot, if a slot is free and `max_starts` allows another start."""
         while self._offers and not self._is_waiting(self._offers[0].attempt):
             heapq.heappop(self._offers)
         if not self._offers or self.free <= 0:

@@ -1,13 +1,7 @@
 """Notices code that blocks in a worker, and decides how the worker recovers.
 
-Python cannot end a thread that blocks. So the worker works around such a thread, and has its process replaced when
-there are too many. `check` looks for three kinds of blockage:
-
-1. An attempt lingers. If it does for so long that it is not expected to end, it *hangs*.
-2. A coroutine handler blocks the event loop that all of them share. The worker stops asking for such tasks, and returns
-   those that have not begun.
-3. A handler is stuck. Its slot is given to another task. If other tasks may be waiting for its end, the process is
-   replaced once the handler has far outlasted its time limit.
+Python cannot end a thread that blocks, so the worker works around it, and has its process replaced when there are too
+many. `check` looks for attempts that linger, for stuck handlers, and for a coroutine that blocks the `CoroutineLoop`.
 """
 
 import math

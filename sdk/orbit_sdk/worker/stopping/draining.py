@@ -1,8 +1,4 @@
-"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
-
-Normally the server confirms the drain, and the run ends. If the drain timeout comes first, `_end_drain` kills the busy
-child processes and closes the connection.
-"""
+"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process."""
 
 import asyncio
 import math
@@ -114,7 +110,6 @@ class Shutdown:
     # -- Replacing the process
 
     def replace_process(self, reason: str) -> None:
-        """Drain so that a new process can take over: by recycling under a supervisor, and otherwise by a restart."""
         if self._recycling is None:
             self.drain_for_restart(reason)
         else:

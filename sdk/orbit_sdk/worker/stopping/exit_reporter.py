@@ -1,4 +1,4 @@
-"""A program that waits for its worker's process to end, then reports the attempts that ended with it.
+"""The reporter: waits for its worker's process to end, then reports the attempts that ended with it.
 
 It reads one line of JSON from its standard input, with the messages to send. The worker keeps that pipe open, so the
 end of the input shows that the worker's process has ended.

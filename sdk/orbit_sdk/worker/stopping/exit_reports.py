@@ -3,9 +3,9 @@
 Nothing but the end of the process can stop a handler's thread. If an attempt were reported earlier, its retry could run
 alongside the handler.
 
-The worker starts the reporter, which sends the reports once the worker's process has ended. But when a command exits, a
-container or a service manager kills its other processes. So the command uses `exec` to become the waiter instead. That
-ends every thread, but the process ID and the command's own server stay alive until the reports are sent.
+When a command exits, a container or a service manager kills its other processes, including the reporter. So the command
+uses `exec` to become the waiter instead. That ends every thread, but the process ID and the command's own server stay
+alive until the reports are sent.
 """
 
 import json
@@ -43,7 +43,7 @@ class OwnNode(NamedTuple):
 
 
 class ProcessExit:
-    """Starts reporters, and makes the exit of this process wait for them. Its only instance is `process_exit`."""
+    """Starts reporters, and makes the exit of this process wait for them."""
 
     def __init__(self) -> None:
         self.node: OwnNode | None = None  # Set by a command that has started its own server.
@@ -139,7 +139,7 @@ class ProcessExit:
             }
             # A repeated signal must not end the waiter. Celery uses SIGQUIT too.
             signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, signal.SIGQUIT])
-            # With -I and -S, the waiter ignores the environment and site-packages. It needs only the standard library.
+            # With -I and -S, the waiter ignores the environment and site-packages.
             waiter = [sys.executable, "-I", "-S", str(_WAITER), json.dumps(instructions)]
             replace_process(waiter, kept_socket=None if node is None else node.channel.fileno())
 

@@ -1,7 +1,6 @@
-"""A program that takes over a command's process, waits for its reporters, and stops its server.
+"""The waiter: takes over a command's process, waits for its reporters, and stops its server.
 
-The *command* is the program that ran a worker, such as `manage.py orbit`. This program finally exits with the command's
-status, or starts the command again. It imports only the standard library.
+It then exits with the command's status, or starts the command again. It imports only the standard library.
 
 The instructions have the `reporters`' PIDs, the exit `status`, the `command` to start again (or an empty list), and
 `node`: the PID of the command's own server and the descriptor of a socket to it, or None.

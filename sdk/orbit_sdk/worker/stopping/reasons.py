@@ -1,8 +1,4 @@
-"""Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock.
-
-The reasons decide whether the drain has a time limit, whether tasks hand back, and when the supervisor is asked for a
-replacement.
-"""
+"""Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock."""
 
 import enum
 import math

@@ -46,7 +46,7 @@ class Burst:
     # Relays the outbox. Its argument says whether Orbit has work left. It returns whether it sent or still expects to
     # send anything.
     send: Callable[[bool], bool] = lambda has_tasks: False
-    chores: Sequence[Callable[[], object]] = ()  # They run when the command is quiet, for example to send mail.
+    chores: Sequence[Callable[[], object]] = ()  # For example, sending mail.
     finish: Callable[[], None] = lambda: None  # It runs once, when all work is done.
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
     is_done: bool = field(default=False, init=False)  # The command reads it to tell this ending from a failure.

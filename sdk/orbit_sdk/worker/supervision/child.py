@@ -82,7 +82,6 @@ class Child:
     @property
     def is_steady(self) -> bool:
         """Whether its worker is connected to a server, and neither exits nor waits to be replaced."""
-        # The beat's `is_connected` is about the server, and this object's is about the supervisor.
         is_working = self._beat is not None and self._beat.is_connected and not self.is_silent
         return is_working and self.is_connected and Notice.REPLACE not in self.notices
 

@@ -29,8 +29,7 @@ class Health:
 
     def __init__(self) -> None:
         self._is_running = False
-        # The times of the last beat, of the last beat with a connection, and of the relay's next round. +inf means that
-        # there is no such part, so its check always passes. -inf means that the part has not succeeded yet.
+        # +inf means that there is no such part, so its check passes. -inf means that it has not succeeded yet.
         self._beat_at = self._connected_at = self._round_due_at = math.inf
 
     @contextmanager
@@ -53,10 +52,7 @@ class Health:
             self._connected_at = self._beat_at
 
     def record_round(self, outcome: object, *, interval: float = 0.0) -> None:
-        """Record a round of the relay, unless its `outcome` is an exception.
-
-        The relay then pauses for up to `interval` seconds, so the next round does not count as late until then.
-        """
+        """Record a round of the relay, unless it failed. The next one is due after a pause of `interval` seconds."""
         if not isinstance(outcome, Exception):
             self._round_due_at = time.monotonic() + interval
 

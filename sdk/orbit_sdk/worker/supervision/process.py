@@ -41,7 +41,7 @@ class SupervisedProcess:
 
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
-        """Connect to the supervisor that started this process. Return None if there is none."""
+        """Connect to the supervisor that started this process, if any."""
         if SOCKET_VARIABLE not in os.environ:
             return None
         return cls(_inherited_socket(SOCKET_VARIABLE), _inherited_socket(PULSE_VARIABLE), options)

@@ -27,7 +27,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     """
     exit_code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
-    # `signals` grows with each request to stop. As PID 1, this process must also collect the statuses of orphans.
+    # `signals` grows with each request to stop.
     with stop_signals() as signals, collecting_zombies():
         while not signals:
             fingerprint_at_start = fingerprint(folder)
@@ -51,7 +51,7 @@ def stop_with_reloader() -> None:
 
     The child has a session of its own, so it would otherwise outlive a killed parent, and run tasks with old code.
     """
-    # The variable is removed, because this process's own children would inherit it, and they have another parent.
+    # This process's own children must not inherit the variable, because they have another parent.
     pid = os.environ.pop(_RELOADER_PID, None)
 
     def watch() -> None:

@@ -189,7 +189,7 @@ class Supervisor:
     def _on_exit(self, position: _Position, child: Child, status: int) -> None:
         name = f"worker process {child.process.pid}"
         is_configured = Notice.CONFIGURED in child.notices
-        is_recycled = is_configured and status == 0  # Its worker ran and stopped cleanly, so it is replaced at once.
+        is_recycled = is_configured and status == 0  # Such a child is replaced at once.
         if is_recycled or time.monotonic() - child.started_at >= STABLE_SECONDS:
             position.restart_seconds = RESTART_SECONDS_MIN
         if Notice.REFUSED in child.notices:

@@ -94,7 +94,7 @@ class Connector:
         return ConnectionFailure(f"HTTP {status}: {explanation}", status)
 
     def _failure_from_elsewhere(self, refusal: InvalidStatus) -> ConnectionFailure:
-        """Describe a refusal that is not Orbit's. It gets no code, so the worker keeps trying."""
+        # A refusal that is not Orbit's gets no code, so the worker keeps trying.
         status = refusal.response.status_code
         headers = {name.lower(): value for name, value in refusal.response.headers.raw_items()}
         mistake = explain_response(self.credentials.url, status, headers)
@@ -196,7 +196,6 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
             max_queue=1024,
             proxy=proxy,  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
         )
-    # A process that a handler forks must not keep this socket open.
     detach_on_fork(websocket.transport.get_extra_info("socket"))
     return websocket
 

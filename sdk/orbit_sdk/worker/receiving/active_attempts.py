@@ -90,10 +90,7 @@ class ActiveAttempts:
                 self._runners.threads.replace_stuck()
 
     def _report(self, attempt: Attempt, report: Report | None) -> bool:
-        """Pass an outcome to the protocol, and return whether its handler was stuck.
-
-        Without a `report`, the attempt's lease is left to expire.
-        """
+        """Pass an outcome to the protocol, and return whether its handler was stuck."""
         self._inbox.forward_progress_of(attempt)
         self._contexts.pop(attempt.attempt_id, None)
         self._pulse.end(attempt.attempt_id)

@@ -27,7 +27,7 @@ class Intake:
         self._handlers = handlers
         self._lingering = lingering
         self._log_event = log_event
-        self._profile = protocol.profile  # With all handlers, including those that are not announced at the moment.
+        self._profile = protocol.profile  # Includes the handlers that are not announced at the moment.
         self._is_pause_requested = False
         self.is_loop_blocked = False
 
@@ -53,7 +53,7 @@ class Intake:
                 self._log_event("observers_blocked", reason=OBSERVERS_BLOCKED)
 
     def announce(self, profile: Profile) -> None:
-        """Announce new queues or handlers. Only a connection's `hello` carries them, so the worker reconnects."""
+        # Only `hello` carries the queues and handlers, so the worker reconnects.
         self._profile = profile
         if self.is_loop_blocked:
             blocked = {

@@ -70,7 +70,7 @@ def _handlers() -> Iterator[logging.Handler]:
 class _JsonFormatter(logging.Formatter):
     def __init__(self, replaced: logging.Formatter | None) -> None:
         super().__init__()
-        # A custom formatter class is kept to produce the message, because it may write JSON or remove secrets.
+        # A custom formatter is kept, because it may write JSON or remove secrets.
         is_stock = type(replaced) is logging.Formatter or type(replaced).__module__ == "celery.utils.log"
         self._custom = None if is_stock else replaced
 

@@ -26,7 +26,7 @@ class Pulse:
     def __init__(self, listener: Callable[[Beat], None]) -> None:
         self._listener = listener
         self._deadlines: dict[str, float] = {}
-        # The deadline that the last beat gave, and when that beat was sent. At first, a beat is overdue.
+        # The deadline in the last beat, and when that was sent. At first, a beat is overdue.
         self._reported_deadline = self._reported_at = -math.inf
         self._state = (False, 0, 0.0)  # The first three fields of a beat.
 

@@ -1,4 +1,4 @@
-"""Hides the arguments of sensitive tasks in the records of `logging`, and in structlog's events if it is imported."""
+"""Masks the records of `logging`, and structlog's events if it is imported."""
 
 import logging
 import sys
@@ -14,7 +14,6 @@ _STRUCTLOG_KEYS = ("event", "exc_info")
 
 
 def install() -> None:
-    """Install the hooks that mask log records, unless they are in place. This runs whenever masking begins."""
     if not isinstance(logging.getLogRecordFactory(), _MaskedRecords):
         logging.setLogRecordFactory(_MaskedRecords())
     structlog = sys.modules.get("structlog")
@@ -68,10 +67,10 @@ def _wrap_processors(structlog: Any) -> None:
 
 @dataclass(frozen=True)
 class _MaskedProcessor:
-    """Masks a structlog event before it calls the processor that it wraps.
+    """Masks a structlog event before the processor that it wraps.
 
-    Any processor may read the exception, so the exception is masked before the first one runs. Any processor may add
-    values, so the values are masked just before the last one, which is the renderer.
+    Any processor may read the exception or add values. So the exception is masked before the first one, and the values
+    before the last, which is the renderer.
     """
 
     process: Callable[[Any, str, Any], Any]

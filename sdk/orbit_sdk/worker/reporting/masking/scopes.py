@@ -18,7 +18,7 @@ from orbit_sdk.worker.reporting.masking.values import Mask, mask_for
 
 
 def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """Return a context manager that hides the values in `payload`, as in the example above, if `when` is true.
+    """Hide the values in `payload` during a block, if `when` is true.
 
     If logs are already masked, as when one sensitive task enqueues another, the block keeps the outer mask instead.
     """
@@ -40,7 +40,7 @@ def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[Non
 
 
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
-    """Return a context manager that hides further texts, such as the decoded arguments of a pickled Celery message.
+    """Hide further texts during a block, such as the decoded arguments of a pickled Celery message.
 
     Inside a block that has a mask, the texts are added to that mask, and stay hidden until that block ends. Otherwise
     they get a new mask, which logs and Sentry use only with `in_logging`. `masked` and `masked_json` always use it.
@@ -93,6 +93,6 @@ def _masking_only_errors(payload: object) -> Iterator[None]:
 
 
 def _hook_into_logging_and_sentry() -> None:
-    """Install the hooks that apply masks. Each block does so, because a program can configure both at any time."""
+    # Each block installs the hooks, because a program can configure logging and Sentry at any time.
     log_records.install()
     sentry.install()

@@ -1,7 +1,6 @@
-"""Hides the arguments of sensitive tasks in what Sentry sends, if the program has set it up.
+"""Masks what Sentry sends, by replacing the `before_…` hooks of its client.
 
-This module replaces the `before_…` hooks of Sentry's client. An event processor would run too early, before Sentry has
-added a Celery task's arguments and the current stack to the event.
+An event processor would run before Sentry has added a Celery task's arguments and the current stack to the event.
 """
 
 import sys
@@ -18,9 +17,9 @@ _EVENT_HOOKS = ("before_send", "before_breadcrumb")
 _OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log", "before_send_metric")
 _OWN_TABLES = ("orbit_outbox_", "orbit_celery_")  # the prefixes of Orbit's tables in the project's database
 _SENT = "_orbit_sent_to_sentry"
-# The members of an item in which the program chooses the keys too. Both their keys and their values are masked.
+# In these members the program chooses the keys, so those are masked too.
 _DATA = {"attributes", "data", "extra", "params", "request", "tags", "user"}
-# These members are never masked. Sentry needs them as they are, even if an argument happens to be "error" or 2027.
+# Sentry needs these members unmasked, even if an argument happens to be "error" or 2027.
 _STRUCTURE = {
     *("event_id", "trace_id", "span_id", "parent_span_id", "timestamp", "start_timestamp", "type", "level", "status"),
     *("severity_text", "platform", "sdk", "modules", "release", "environment", "_meta", "profile"),
@@ -29,7 +28,6 @@ _STRUCTURE = {
 
 
 def install() -> None:
-    """Mask everything that Sentry sends while a mask applies. This runs whenever masking begins."""
     _wrap(*_EVENT_HOOKS, *_OTHER_HOOKS)
 
 
@@ -65,7 +63,7 @@ class _Hook:
 
     own: Callable[[Item, Item], Item | None] | None
     options: Mapping[str, Any] = field(repr=False, compare=False)
-    is_for_errors: bool  # It replaces `before_send`, the hook for error events.
+    is_for_errors: bool
 
     def __call__(self, original_item: Item, hint: Item) -> Item | None:
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None

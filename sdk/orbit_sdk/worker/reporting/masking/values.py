@@ -15,12 +15,11 @@ from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.encoding.text_forms import printed_forms
 from orbit_sdk.models import attempt_scope
 
-# The replacement text. Values that are shorter than it are not masked: they would match by chance, and the text would
-# grow.
+# Values that are shorter than this text are not masked: they would match by chance, and the text would grow.
 MASK = "***"
-_DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
+_DISTINCT_LENGTH = 8  # A value at least this long is masked even inside a word.
 _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
-# Matches a token that is followed by "...", which is how Sentry and Celery shorten long texts.
+# Sentry and Celery shorten long texts with "...".
 _CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")
 _FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
 # The members that the payload of a Django task or an App task can have. Only `args` and `kwargs` are secret.
@@ -55,7 +54,7 @@ class Mask:
         return MASK if any(token[0] in form for form in self._forms) else token[0]
 
     def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
-        """Return a copy of nested data. Each key or value that shows an argument is replaced by its masked text.
+        """Return a masked copy of nested data, in which each key or value that shows an argument becomes text.
 
         `within` has the ids of the enclosing containers, because data can contain itself.
         """
@@ -84,7 +83,7 @@ class Mask:
 
     @cached_property
     def _forms(self) -> list[str]:
-        """The ways in which a text may quote a value, longest first."""
+        # Longest first, so that masking a short form leaves no part of a longer one visible.
         forms: set[str] = set()
         for value in self._values:
             encoded = value.encode(errors="replace")
@@ -121,7 +120,7 @@ def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
 
 
 def mask_for(error: BaseException | None = None) -> Mask | None:
-    """Return the mask for a log record or an event: that of the running task, or else that of its exception."""
+    """Return the mask of the running task, or else that of the exception."""
     current = attempt_scope.current().mask
     if isinstance(current, Mask) and current.in_logging:
         return current

@@ -1,8 +1,7 @@
 """Notices that the arguments of a child which a branch publishes differ between attempts.
 
-The key of such a child is derived from its arguments (`child_keys.py`), so Orbit would take a changed child for a new
-one. A task with steps therefore records a few of these keys. A later attempt must ask for them again before it
-publishes a new child in a branch.
+Such a child's key is derived from its arguments, so Orbit would take a changed child for a new one. A few of these keys
+are therefore recorded. A later attempt must ask for them again before it publishes a new child in a branch.
 """
 
 from collections import Counter

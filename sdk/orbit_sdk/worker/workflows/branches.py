@@ -13,8 +13,7 @@ _POLL_SECONDS = 0.01
 def catch_up(are_behind: Callable[[], bool], pause: Callable[[float], object]) -> Work:
     """Wait until the other branches have repeated the calls of earlier attempts, and return whether they did.
 
-    A branch does this before it submits a child that no earlier attempt has submitted. The child is new only if every
-    earlier one is asked for again. Otherwise it may be one of those with other arguments, and would run twice.
+    Until then, a child that seems new may be an earlier one with other arguments, and would run twice.
     """
     give_up_at = time.monotonic() + CATCH_UP_SECONDS
     while are_behind():
@@ -40,5 +39,5 @@ def sibling_tasks() -> set[asyncio.Task[object]]:
 
 
 def _code_of(task: asyncio.Task[object]) -> object:
-    """Return the code that the task runs. If that is unknown, return the task, which matches no other."""
+    """Return the task's code. If that is unknown, return the task, which matches no other."""
     return getattr(task.get_coro(), "cr_code", task)

@@ -1,7 +1,4 @@
-"""Declares what steps, children and atomic work need to know about the attempt that calls them.
-
-They cannot import `handling/context.py`, because that module imports them.
-"""
+"""Declares what workflows need of `Context` and `OfferedTask`, to avoid an import cycle."""
 
 import logging
 from collections.abc import Sequence
@@ -10,8 +7,6 @@ from typing import Protocol
 
 
 class CallingTask(Protocol):
-    """The task whose attempt is running. `OfferedTask` implements this."""
-
     task_id: str
     queue_id: str
     handler: str
@@ -27,8 +22,6 @@ class CallingTask(Protocol):
 
 
 class Caller(Protocol):
-    """The running attempt. `Context` implements this."""
-
     attempt_id: str
     fencing_token: str
 

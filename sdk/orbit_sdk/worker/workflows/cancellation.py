@@ -1,6 +1,6 @@
 """Keeps a canceled task from beginning a step, a wait or a child, unless that undoes its work.
 
-Work counts as *undoing* if the task's code has noticed the cancel:
+Work counts as undoing if the task's code has noticed the cancel:
 
 - It begins while `Cancelled` is being handled, in an `except` or `finally` block. A loop that ignores the exception has
   left that block when it comes to its next step, so it is refused again.
@@ -38,7 +38,7 @@ class Cancellation:
         return CancelCheck(self, is_undo=self._is_caller_undoing())
 
     def notice(self) -> None:
-        """Note that the caller has asked whether the task was canceled. If it was, what follows is undoing."""
+        """Treat the caller's later work as undoing, if the task was canceled."""
         if self.is_requested:
             _undoing.set(self)
 
@@ -97,7 +97,7 @@ class CancelCheck:
             _undoing.reset(reset_token)
 
     def scope(self, step: str | None) -> str | None:
-        """Return the series in which the operation's children are numbered. `step` is the step that it is in, if any.
+        """Return the scope of the operation's children, which is a separate one if it undoes.
 
         A replay does not undo, and must not take these children for those that it submits in their place.
         """
@@ -109,7 +109,7 @@ NO_CANCEL: Final = CancelCheck()
 
 @dataclass(frozen=True, slots=True)
 class _TaskFactory:
-    """An event loop's task factory. A new asyncio task inherits context variables, but no exception being handled."""
+    """Lets a new asyncio task undo too. It inherits context variables, but no exception being handled."""
 
     previous: Any
 

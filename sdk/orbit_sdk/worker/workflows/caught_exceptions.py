@@ -1,16 +1,10 @@
 """Decides which exceptions of steps are recorded, so that later attempts take the same path through the task's code.
 
 Suppose that the step "charge" raises, and the task catches that and runs the step "cancel order". If a later attempt
-ran "charge" again and it succeeded, the customer would pay for a canceled order. So the exception is recorded:
+ran "charge" again and it succeeded, the customer would pay for a canceled order.
 
-1. `step_ended` notes that a step has raised. Nothing is stored yet, because the task may not catch the exception.
-2. `task_continues` records the exception when the task proceeds to a step, a wait or a child.
-3. In a later attempt, `recorded` returns the exception, which is raised instead of running the step.
-4. The task may fail with the exception after all, as when it raises it again after a cleanup step. `release` then
-   writes a second record that cancels the first, so that a retry runs the step again.
-
-A recorded exception is rebuilt from JSON, and may lack some of its data. The task's code may then fail on it, although
-it handled the original. The task has *diverged* in that case.
+An exception is recorded only when the task continues, because until then it may not have been caught. If the task fails
+with it after all, as when it raises it again after a cleanup step, it is released.
 """
 
 import re
@@ -61,10 +55,7 @@ class CaughtExceptions:
         self._lock = threading.Lock()
 
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
-        """Return the exception that this call of the step raised in an earlier attempt, unless it was released.
-
-        Each call consumes that record, so the next call of the step gets the next one.
-        """
+        """Consume and return the step's next recorded exception that was not released, if any."""
         with self._lock:
             while (name := self._next_name(step)) in self._done:
                 self._numbers[step] += 1
@@ -95,10 +86,7 @@ class CaughtExceptions:
                 self._numbers[step] += 1
 
     def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
-        """Record the exceptions that the task has caught, because it continues with a step, a wait or a child.
-
-        The caller waits for the returned commits before it does anything else.
-        """
+        """Record the exceptions that the task has caught. The caller must wait for the returned commits first."""
         with self._lock:
             visible_to_branch = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
             for raised in visible_to_branch:
@@ -117,7 +105,7 @@ class CaughtExceptions:
 
     @property
     def errors(self) -> list[Exception]:
-        """The exceptions that this object keeps alive. Their frames are cleared after the attempt, to free memory."""
+        """The exceptions whose frames are cleared after the attempt, to free memory."""
         return [raised.error for raised in (*self._raised, *self._failures_in_a_row)]
 
     @property
@@ -129,14 +117,10 @@ class CaughtExceptions:
         return None
 
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
-        """Release the exceptions that led to `error`, so that their steps run again. Return the commits to wait for.
+        """Release the exceptions that led to `error`, and return the commits to wait for.
 
-        `error` ends `outer_step`, or the whole attempt if `outer_step` is None. A step's exception led to `error` in
-        three cases:
-
-        - It is `error` itself or one of its causes, as after `raise` or `raise Other from exception`.
-        - `error` was raised while the exception was being handled.
-        - The task tried the step in a loop, and gave up.
+        `error` ends `outer_step`, or the attempt if that is None. An exception led to `error` if it is `error` or one
+        of its causes, if it was being handled when `error` was raised, or if a loop tried its step and gave up.
 
         The last two do not count if the task has done other work since the exception. That work, such as "cancel
         order", may rely on the step's failure.
@@ -144,7 +128,7 @@ class CaughtExceptions:
         with self._lock:
             cause_ids = _chain(error, "__cause__")
             handled_ids = _chain(error, "__context__")
-            # These steps were tried in a loop, and no step has succeeded since. So the loop has given up.
+            # No step has succeeded since these were retried, so their loops have given up.
             abandoned_steps = _retried_steps(self._failures_in_a_row)
 
             def led_to_error(raised: _StepException) -> bool:

@@ -1,8 +1,4 @@
-"""Derives the idempotency keys of the children of `ctx.publish`, so that a call has the same key in every attempt.
-
-The handler's own calls have a fixed order, so they are numbered. The order of calls in branches depends on timing, so
-the key of such a call is derived from the child itself.
-"""
+"""Derives the idempotency keys of the children of `ctx.publish`, so that a call has the same key in every attempt."""
 
 import threading
 from collections import Counter, defaultdict
@@ -31,7 +27,7 @@ class ChildKeys:
 
     @contextmanager
     def in_handler(self) -> Iterator[None]:
-        """Note that the handler runs here. During the block, any other thread or asyncio task is a branch."""
+        """During the block, any other thread or asyncio task is a branch."""
         outer, self._handler = self._handler, _current_place()
         try:
             yield

@@ -1,7 +1,4 @@
-"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`.
-
-A child is given as a handler's name with a payload, or as an App task or a Django task with arguments.
-"""
+"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -20,7 +17,7 @@ type TaskDefinition = Any
 
 
 class Parent(Caller, Protocol):
-    """The running attempt as the parent of child tasks. `Context` implements this."""
+    """Implemented by `Context`."""
 
     # By handler and version, the function that gives a child's result the types that its task declares.
     _result_readers: dict[tuple[str, str], Callable[[Any], Any]]
@@ -51,10 +48,7 @@ class ChildOptions(TypedDict, total=False):
 
 
 def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
-    """Return the submission of a child, for a handler's name or for an App or Django task. Nothing is sent yet.
-
-    Raises TypeError for an argument or option that would have no effect.
-    """
+    """Return a child's submission. Raises TypeError for an argument or option that would have no effect."""
     unknown = sorted(options.keys() - ChildOptions.__optional_keys__)
     if unknown:
         known = ", ".join(sorted(ChildOptions.__optional_keys__))
@@ -103,7 +97,7 @@ def submission_of_child(
     if task.priority is not None:
         # Releases before 1.6.0 left the priority out, so after a conflict the publisher tries the child without it.
         publisher.declared_priorities.add((submission.handler, task.priority))
-    # A task without a priority of its own gets None, and so inherits the parent's instead of the App's default.
+    # With None, the child inherits the parent's priority instead of the App's default.
     return replace(submission, priority=task.priority)
 
 
@@ -120,7 +114,7 @@ def result_of_child(task: Any, result: Any) -> Any:
 
 
 def with_restored_result(parent: Parent, child: SubmitTask, outcome: ChildOutcome) -> ChildOutcome:
-    """Return the outcome with its result in the declared types. For a child given only by name, it stays JSON."""
+    """Give the result its declared types. For a child given only by name, it stays JSON."""
     read = parent._result_readers.get((child.handler, child.handler_version), unwrapped)
     return replace(outcome, result=read(outcome.result))
 

@@ -52,7 +52,7 @@ def record_of(error: Exception) -> ExceptionRecord:
 def rebuilt(record: ExceptionRecord) -> Exception:
     """Recreate an exception in its recorded class, or else in the nearest base that this process can instantiate.
 
-    Only classes that are already loaded count. No module is imported, and no `__init__` runs.
+    No module is imported, and no `__init__` runs.
     """
     loaded = set(_subclasses(Exception))
     for path in record["classes"]:

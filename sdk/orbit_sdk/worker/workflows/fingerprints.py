@@ -1,7 +1,4 @@
-"""Decides whether a resumed task asks for the children that an earlier attempt submitted.
-
-Two children are *equal* if they have the same handler, versions and payload. Options such as the priority do not count.
-"""
+"""Decides whether a resumed task asks for the children that an earlier attempt submitted."""
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
@@ -61,8 +58,8 @@ def digest(texts: Iterable[str]) -> str:
 
 
 def content_of(task: SubmitTask | Task) -> str:
-    """Return the task's handler, versions and payload as text, which is the same for equal tasks."""
-    # The round trip through JSON, without the tags of Decimals, gives a new payload the form of a stored one.
+    """Return a text that is the same for equal tasks."""
+    # The round trip through JSON, without the marks of Decimals, gives a new payload the form of a stored one.
     payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
     return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"
 

@@ -1,7 +1,6 @@
 """The errors that `ctx.gather` raises if a queue or the application is too full to accept its children.
 
-The children are sent as a batch, so each class is a `BatchItemError`. Each also inherits from the error that
-`ctx.publish` raises for one child, so that the same `except` clause handles both calls.
+Each is a `BatchItemError`, and also the error that `ctx.publish` raises, so that one `except` clause handles both.
 """
 
 from orbit_sdk import errors

@@ -1,8 +1,4 @@
-"""Chooses the name under which an unnamed `ctx.gather` is recorded, so that it means the same in every attempt.
-
-The handler's own calls have a fixed order, so they are numbered. The order of calls in branches depends on timing, so
-such a gather is named after its children.
-"""
+"""Chooses the name under which an unnamed `ctx.gather` is recorded, so that it means the same in every attempt."""
 
 import threading
 from collections import Counter
@@ -29,8 +25,7 @@ class GatherNames:
 
     def choose(self, given: str | None, children: Sequence[SubmitTask], scope: str | None, *, in_branch: bool) -> str:
         with self._lock:
-            # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints. If the next
-            # name of that series has such a record, this gather keeps that name.
+            # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints.
             name_outside_step = step_codec.gather_name(self._numbers[None] + 1)
             if step_codec.is_gather_without_fingerprint(self._done.get(name_outside_step)):
                 scope = None

@@ -1,11 +1,9 @@
-"""Remembers which children a call of `ctx.gather` has submitted, while it waits for queue capacity for the others.
+"""Reads and writes the parts of a gather.
 
-The task records the children that fit as a *part*, and waits. Each later attempt records another part, until all are
-submitted. Idempotency keys alone would not do: a replay has other keys, and would run the first children again.
+Idempotency keys alone would not do: a replay has other keys, and would run the first children again.
 
-A part lists its children by their positions in the gather. The positions are valid only while the list of children
-stays the same, so a part also has a digest of that list, its `order`. When the server creates a replay, it writes a
-part for any children that were not recorded. It does not know the list, so the `order` of such a part is empty.
+A part lists its children by position, so it also has a digest of the whole list, its `order`. When the server creates a
+replay, it writes a part for any unrecorded children. It does not know the list, so that part's `order` is empty.
 """
 
 from collections.abc import Mapping
@@ -48,7 +46,7 @@ class GatherParts:
 
     @property
     def unchecked(self) -> dict[int, str]:
-        """The children that `have_order` cannot check, because the server wrote their part, without an `order`."""
+        """The children in the server's parts, which `have_order` cannot check."""
         task_ids: dict[int, str] = {}
         for part in self._parts:
             if not part.order:
@@ -62,10 +60,7 @@ def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[st
 
 
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
-    """Whether the limits on the number and the size of a task's steps leave room for this part.
-
-    Room must also remain for the record of the whole gather, which lists the ids of all its `children`.
-    """
+    """Whether the step limits leave room for this part, and for the record of the whole gather."""
     placeholder_ids = ["0" * 32] * children  # as long as real task ids
     gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
     return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

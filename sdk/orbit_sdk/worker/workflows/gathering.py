@@ -1,10 +1,4 @@
-"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt.
-
-1. The first attempt submits the children, records their ids, and suspends the task. If a queue is full, submitting
-   takes several attempts (see `gather_parts.py`).
-2. A later attempt builds the children again, and `_match_children` checks that they are the submitted ones.
-3. `_outcomes` reads the children's outcomes. If one has not ended, the task is suspended again.
-"""
+"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -108,9 +102,7 @@ class Gathers:
         require_room(self._journal.done, what, size=len(encode(record)))
 
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
-        """Record the children that this attempt added, and suspend the task until the full queue may have room.
-
-        `accepted` has the ids of the added children by position, and `order` is the digest of all the children.
+        """Record the `accepted` children as a part, and suspend the task until the full queue may have room.
 
         In two cases this returns without waiting, and the gather fails:
 
@@ -155,7 +147,6 @@ class Gathers:
         return order
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], admit: Admit, *, is_replay: bool) -> Work:
-        """Return the children's outcomes, from their record or from Orbit. Raises Suspended until all have ended."""
         outcomes_step = step_codec.outcomes_name(gather.name)
         if outcomes_step in self._journal.done:
             recorded_outcomes = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]

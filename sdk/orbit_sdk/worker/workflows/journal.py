@@ -59,7 +59,7 @@ class Journal:
         return (yield from self.record(name, result))
 
     def send(self, name: str, value: object) -> Future[None]:
-        """Write a record that only later attempts read. Return a future that resolves when Orbit has stored it."""
+        """Write a record that only later attempts read. The future resolves on commit."""
         return self._report(name, "DONE", _encoded(name, value))
 
     def result_of(self, name: str) -> Any:

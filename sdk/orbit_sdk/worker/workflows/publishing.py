@@ -1,8 +1,7 @@
 """Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API.
 
-A retried parent submits its children again. Each child has the same idempotency key in every attempt, so Orbit returns
-the existing task. But an earlier attempt may have run under an older release of the SDK, which sent the same child in a
-slightly different form. Orbit reports that as a conflict, and `publish` then tries the older forms.
+A retried parent submits its children again, with the same idempotency keys. If an earlier attempt ran under an older
+SDK that sent a child in another form, Orbit reports a conflict, and `publish` tries the older forms.
 """
 
 import threading
@@ -69,7 +68,7 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and the declared priority of each App task that became a child. An older release left it out.
+        # The name and the declared priority of each App task that became a child.
         self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 
@@ -94,10 +93,7 @@ class ChildPublisher:
             self._creates_queues = True
 
     def expect(self, task: Any) -> None:
-        """Do nothing. `build_child` calls this hook with each App or Django task that becomes a child.
-
-        A subclass that runs the children itself, as in tests, overrides it to learn their functions.
-        """
+        """Do nothing. A subclass that runs children itself, as in tests, overrides this to learn their functions."""
 
     def queue_id(self, queue: str) -> str:
         """Return a queue's ID. Raises InvalidRequest if the queue neither exists nor can be created."""
@@ -125,7 +121,7 @@ class ChildPublisher:
         try:
             return _retry_until_known(lambda: self.client.submit_task(key, task))
         except IdempotencyConflict:
-            # An earlier attempt may have run under 1.0.0 (5c42f5a), which did not mark the Decimals of a payload.
+            # An earlier attempt may have run under 1.0.0, which did not mark the Decimals of a payload.
             plain = replace(task, payload=unmarked(task.payload))
             return _retry_until_known(lambda: self.client.submit_task(key, plain))
 
@@ -224,7 +220,7 @@ class ChildPublisher:
         self.use(self._credentials)
 
 
-@without_retries()  # The client's own retries are off, because this loop replaces them.
+@without_retries()  # This loop replaces the client's own retries.
 def _retry_until_known[T](request: Callable[[], T]) -> T:
     """Retry a request while its outcome is unknown, so that a server's restart does not fail the parent."""
     backoff: RetryBackoff | None = None

@@ -16,7 +16,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.worker_frames import ErrorReport, raw
 from orbit_sdk.worker.outcomes import Report
 
-# The default and the maximum of `reconcile_after`: the time that must pass after an interruption before NotDone counts.
+# The default and the maximum of `reconcile_after`.
 AFTER_MS_DEFAULT = 300_000
 AFTER_MS_MAX = 86_400_000
 
@@ -48,7 +48,7 @@ def checked_answer(found: object, function: Callable[..., object]) -> Done | Not
 
 
 class Finding(enum.StrEnum):
-    """What a reconcile function found out. FAILED means that it raised `Fail`, and UNDECIDED that it gave no answer."""
+    """FAILED means that the function raised `Fail`, and UNDECIDED that it gave no answer."""
 
     DONE = "DONE"
     NOT_DONE = "NOT_DONE"
@@ -58,7 +58,7 @@ class Finding(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a call of a reconcile function found. `result` is JSON text."""
+    """What a reconcile function found. `result` is JSON text."""
 
     finding: Finding
     result: str | None = None
@@ -69,7 +69,7 @@ class Answer:
 
 
 def checked_after_ms(after: object) -> int:
-    """Convert `reconcile_after`, which is seconds, a timedelta, or None for the default. Raises ConfigError."""
+    """Convert `reconcile_after` to milliseconds. Raises ConfigError."""
     if after is None:
         return AFTER_MS_DEFAULT
     seconds = after.total_seconds() if isinstance(after, timedelta) else after

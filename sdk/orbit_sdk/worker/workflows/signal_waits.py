@@ -1,10 +1,9 @@
 """Implements `ctx.wait_for` and `ctx.wait_for_any`, so that each wait has the same outcome in every attempt.
 
-Orbit stores a signal among the task's records. A wait returns the signal if it is there, and otherwise suspends the
-task. A timeout is recorded too, or a late signal would make a later attempt take another path through the task's code.
+Orbit stores a signal among the task's records. A timeout is recorded too, or a late signal would make a later attempt
+take another path through the task's code.
 
-A task may wait for the same signal again after a timeout, so each wait needs a name of its own for its records.
-`next_name` chooses one of two kinds:
+A task may wait for the same signal again after a timeout, so each wait needs its own name:
 
 - The first wait for a single signal is named after that signal. It records only its deadline, if it has one.
 - A repeated wait, or one for several signals, has a numbered name. Its record lists the signals and the deadline.

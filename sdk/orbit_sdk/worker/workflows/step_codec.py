@@ -1,7 +1,6 @@
 """Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
-A name that contains a step's name uses a `digest` of it, so that its length is fixed. The record of a gather has its
-fingerprint after the task id in `parent`.
+A name that contains a step's name uses a `digest` of it, so that its length is fixed.
 
 The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
 """
@@ -70,7 +69,6 @@ def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[s
 
 
 def encode_timeout(scope: str | None) -> dict[str, str] | None:
-    """Return the record of a wait's timeout. `scope` identifies the call of the step that the wait is in, if any."""
     return None if scope is None else {"timed_out_in": scope}
 
 
@@ -119,12 +117,10 @@ def result_marker_name(step: str) -> str:
 
 
 def signal_name(signal: str) -> str:
-    """Name the record in which Orbit stores a signal's payload."""
     return SIGNAL_PREFIX + signal
 
 
 def signal_wait_name(signals: Sequence[str], scope: str | None, number: int) -> str:
-    """Name a repeated wait, or one for several signals. The first wait for one signal has that signal's name."""
     return f"wait {number} for signals {digest([scope or '', *sorted(signals)])}"
 
 
@@ -133,7 +129,7 @@ def timeout_name(wait: str) -> str:
 
 
 def try_name(task_id: str, step: str, number: int) -> str:
-    """Name the record of a step's failed try. A replay has another task id, so its steps get all their tries."""
+    """Name a failed try. A replay has another task id, so its steps get all their tries."""
     return f"try {number} of step {digest([task_id, step])}"
 
 
@@ -142,7 +138,7 @@ def gather_name(number: int, scope: str | None = None) -> str:
 
 
 def branch_gather_name(number: int, children: str, scope: str | None) -> str:
-    """Return the default name of a gather in a branch. `children` is their digest, and equal gathers are numbered."""
+    """Name a gather in a branch. `children` is their digest, and equal gathers are numbered."""
     return f"gather {number} of {children}{_in_scope(scope)}"
 
 
@@ -166,7 +162,7 @@ def outcomes_name(gather: str) -> str:
 
 
 def branch_child_name(key: str) -> str:
-    """Name the record of a child that a branch has published. A replay's key differs only before the last colon."""
+    """Name a child that a branch has published. A replay's key differs only before the last colon."""
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 
 
@@ -175,12 +171,11 @@ def is_branch_child_name(name: str) -> bool:
 
 
 def exception_name(step: str, number: int) -> str:
-    """Name the record of a caught exception. They are numbered, because a loop can make one step raise many times."""
+    """Name a caught exception. They are numbered, because a loop can make one step raise many times."""
     return f"exception {number} of step {digest([step])}"
 
 
 def release_name(exception: str) -> str:
-    """Name the record which cancels that of a caught exception, so that a retry runs the step again."""
     return f"{exception}:released"
 
 

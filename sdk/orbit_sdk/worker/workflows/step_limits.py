@@ -1,7 +1,6 @@
 """Checks the limits on the number and the size of a task's steps in advance.
 
-Orbit must not refuse the record of work that has already taken effect. So a gather checks the limits before it submits
-its children, and an atomic step checks them before it commits.
+Otherwise Orbit could refuse the record of a gather or an atomic step that has already taken effect.
 """
 
 from collections.abc import Mapping

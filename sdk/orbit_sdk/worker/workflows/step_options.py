@@ -24,7 +24,7 @@ class StepRunner:
 
 @dataclass(frozen=True, slots=True)
 class StepOptions:
-    """The options of `Context.using`. They are checked only when a step uses them, so that an error can name it."""
+    """The options are checked only when a step uses them, so that an error can name it."""
 
     once: bool
     refused: object
@@ -45,10 +45,7 @@ class StepOptions:
 
 
 def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
-    """Flatten the option `refused` into a tuple of exception classes. Raises TypeError.
-
-    An `except` clause would notice a wrong value only after the step has begun.
-    """
+    """Flatten `refused`, or raise TypeError. An `except` clause would notice only after the step has begun."""
     if refused is None:
         return ()
     refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`

@@ -1,7 +1,6 @@
 """Records the reconcile function of a once step with the step's arguments, so that any worker can call it.
 
-Without the record, a worker would have to run the task again up to the step, which would repeat the code before it, and
-could compute other arguments.
+Running the task again up to the step would repeat the code before it, and could compute other arguments.
 """
 
 import inspect

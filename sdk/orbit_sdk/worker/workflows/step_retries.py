@@ -1,8 +1,8 @@
 """Gives a step its own tries and backoff.
 
-When a try fails, `Tries.failed` records that, and ends the attempt with `Suspended`: a wait until the backoff is over.
-Orbit shows the error as for a retry, but uses none of the task's attempts. The next attempt counts the recorded
-failures to know which try it makes. It tries the step whenever it starts, so "Run now" needs no special case.
+A failed try is recorded, and suspends the task until the backoff is over. Orbit shows the error as for a retry, but
+uses none of the task's attempts. The next attempt tries the step whenever it starts, so "Run now" needs no special
+case.
 """
 
 import random

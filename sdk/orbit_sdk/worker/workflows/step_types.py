@@ -1,9 +1,8 @@
 """Lets a type checker compare the arguments of `ctx.step` with the parameters of the step's function.
 
-The step's own options, such as `once`, are keywords, but typing allows no keyword after `*args: P.args`. The overloads
-therefore have this order: the function's positional arguments (`a` to `d`), the options, and `*args`. There is one
-overload for each number of positional arguments. No value fits the parameter `_`, so a surplus positional argument is
-an error, and is not mistaken for `once`.
+Typing allows no keyword, such as `once`, after `*args: P.args`. So there is one overload for each number of positional
+arguments (`a` to `d`), which puts the options before `*args`. No value fits the parameter `_`, so a surplus positional
+argument is an error, and is not mistaken for `once`.
 """
 
 from collections.abc import Callable
@@ -75,5 +74,4 @@ class StepMethod(Protocol):
 
 
 def step_method(method: Callable[..., object]) -> StepMethod:
-    """Give a method these signatures. It is unchanged at run time."""
     return cast(StepMethod, method)

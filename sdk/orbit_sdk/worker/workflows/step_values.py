@@ -1,7 +1,6 @@
 """Stores a step's return value as JSON, and restores it from the annotation of the step's function.
 
-A value that is not JSON, such as a dataclass, is recorded as `{"$orbit.value": …}`. Only such a record is converted
-back.
+Only a value that is not JSON, such as a dataclass, is converted. It is recorded as `{"$orbit.value": …}`.
 """
 
 from collections.abc import Callable
@@ -22,8 +21,6 @@ _MARK = "$orbit.value"
 
 
 class StepValues:
-    """Converts the return value of one step. A value that is JSON already stays as it is, whatever the annotation."""
-
     def __init__(self, step: str, function: Callable[..., object]) -> None:
         self.step = step
         self._function = function
@@ -69,7 +66,6 @@ def _is_converted(recorded: object) -> bool:
 
 
 def _return_annotation(function: Callable[..., object]) -> object:
-    """Return the type that the function declares for its result. A class returns its own instances."""
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, type):

@@ -1,10 +1,6 @@
 """Records the steps of a running task, so that no later attempt repeats them.
 
-If an earlier attempt has recorded an operation's outcome, that outcome is returned at once. Otherwise the operation
-runs and is recorded. Start with `Steps.step`.
-
-A backoff, a snooze and a hand-back suspend the task as a wait does. When one branch ends the attempt in these ways, the
-others must not begin anything new (see `raise_if_handed_back`).
+Start with `Steps.step`. A backoff, a snooze and a hand-back suspend the task as a wait does.
 """
 
 import asyncio
@@ -64,7 +60,7 @@ def _exception_changed(name: str, error: Exception) -> Fail:
 
 
 _inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)
-# The step whose function is running in this context, and the `Steps` that it belongs to.
+# The step whose function is running in this context.
 _current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
 
 
@@ -120,10 +116,7 @@ class Steps:
         self._handler_thread = threading.get_ident()
 
     async def await_handler(self, handler: Awaitable[T]) -> T:
-        """Await a coroutine handler, and return its result.
-
-        A branch that hands the task back cancels the handler. This turns that cancellation into the hand-back.
-        """
+        """Await a coroutine handler. If a branch cancels it to hand the task back, raise the hand-back instead."""
         self._handler_task = current_task()
         try:
             return await handler
@@ -143,13 +136,13 @@ class Steps:
 
     @property
     def errors(self) -> list[BaseException]:
-        """The exceptions that this object refers to, even caught ones. Their frames are cleared after the attempt."""
+        """The exceptions, even caught ones, whose frames are cleared after the attempt."""
         endings = (*self._snoozes, self.open_step_error, self._hand_back, self.tries.backoff)
         return [error for error in (*self._caught.errors, *self.tries.final_errors, *endings) if error is not None]
 
     @property
     def snooze(self) -> Snooze | None:
-        """The snooze that ends the attempt, if a step has raised one. An open once step takes precedence over it."""
+        """The snooze that ends the attempt, if a step has raised one."""
         if self.open_step_error is not None:
             return None  # A snooze must not hide an unknown outcome.
         return prevailing_snooze(self._snoozes)
@@ -181,11 +174,7 @@ class Steps:
         yield from self._caught.task_continues(step, is_sleep=is_sleep)
 
     def fail(self, error: BaseException) -> Work:
-        """Return the exception to report for an attempt that `error` ends. `Context` calls this after the handler.
-
-        If a step's recorded exception has led to the error, that record is released, so that a retry runs the step
-        again. A task that has diverged (see `caught_exceptions.py`) fails with STEP_CHANGED instead.
-        """
+        """Release the exceptions that led to `error`, which ends the attempt. Return the exception to report."""
         if isinstance(error, Suspended):
             return (yield from self._suspend(error))
         if not isinstance(error, Exception) or isinstance(error, Cancelled):
@@ -206,7 +195,7 @@ class Steps:
                 # The task has snoozed outside a step. If a step's exception led to that, the step must run again.
                 yield from self._caught.release(suspended)
             if self.tries.final_errors:
-                # A step has failed and gets no further try. Its exception is recorded, so that it does not run again.
+                # Record the exception of a step that gets no further try, so that it does not run again.
                 yield from self._caught.task_continues()
         except (Fail, Cancelled) as refusal:
             return refusal
@@ -321,7 +310,7 @@ class Steps:
 
     @contextmanager
     def _running_step(self, name: str) -> Iterator[None]:
-        """Count a step as running during the block. If the task is handed back, raise Suspended instead."""
+        """Count a step as running during the block, or raise Suspended if the task is handed back."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
                 # This wait is already over, so Orbit queues the task again at once.
@@ -413,10 +402,9 @@ class Steps:
     def _open_and_call(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """Report a once step as begun, call its function, and record the result.
+        """Run a once step. After an error it stays open, and this raises Unknown.
 
-        An exception in `refused`, or the step's own snooze, says that the function had no effect, so the step is
-        reported as undone. After any other error the step stays open, and this raises Unknown.
+        Only an exception in `refused`, or the step's own snooze, says that the function had no effect.
         """
         try:
             yield self._report(name, "BEGUN", reconcile)

@@ -1,7 +1,4 @@
-"""Suspends a task until a deadline, a signal or the end of its children.
-
-Deadlines are recorded, so that every attempt sees the same ones.
-"""
+"""Suspends a task until a deadline, a signal or the end of its children."""
 
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
@@ -30,7 +27,7 @@ class Waits:
         self._now = now
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
-        # A short sleep needs no record. But if an earlier attempt has recorded a deadline, that deadline applies.
+        # A short sleep needs no record, but a deadline from an earlier attempt still applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
             if not self._journal.is_resuming:  # Otherwise an earlier attempt may have got past this sleep.
                 admit()
@@ -65,7 +62,7 @@ class Waits:
         return Suspended(self.pending)
 
     def deadline(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
-        """Return the deadline of a wait. The first attempt that reaches the wait computes and records it."""
+        """Return the deadline of a wait. It is recorded, so that every attempt sees the same one."""
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)
             yield from self._journal.record(name, encode_deadline(until), kind)

@@ -1,7 +1,7 @@
 """Defines `Work`, a type of generator that lets blocking and async tasks share the code for workflows.
 
-The generator does no I/O itself. It yields a future, which resolves when Orbit has committed a record, or a `Call`. Its
-driver waits for the future or makes the call (see `perform` and `aperform`), and sends back the result.
+The generator does no I/O itself. It yields a `Call`, or a future that resolves when Orbit has committed a record. Its
+driver passes that to `perform` or `aperform`, and sends back the result.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A function call. In a coroutine, one that `blocks` is moved to a thread."""
+    """In a coroutine, a call that `blocks` is moved to a thread."""
 
     function: Callable[..., Any]
     args: Sequence[Any] = ()

@@ -4,9 +4,6 @@ The function's result is stored in a completion record, in the same transaction 
 attempt that finds the record returns its result, and does not call the function. The record also answers inquiries.
 
 This module must not import Django, so the Django integration implements `CompletionRecords` and registers it here.
-
-If the database is unavailable, the task is *postponed*: its attempt ends with `Suspended`, and Orbit runs it again
-after a pause.
 """
 
 import inspect
@@ -33,7 +30,7 @@ from orbit_sdk.worker.workflows.steps import Steps, Store
 
 # A postponed task counts as due for this many attempts, about a minute. A worker with `--burst` then exits without it.
 DUE_ATTEMPTS_MAX = 10
-PAUSE_SECONDS_MAX = 30  # A postponed task pauses for as many seconds as it has had attempts, up to this limit.
+PAUSE_SECONDS_MAX = 30
 
 
 class RecordUnavailable(Exception):
@@ -56,17 +53,14 @@ class AtomicWork:
 class CompletionRecords(Protocol):
     """The records in a project's databases. Results are JSON text.
 
-    Before either method returns a committed result, it submits the work's children with `submit_children`.
+    Before `run` or `settle` returns a committed result, it submits the work's children with `submit_children`.
     """
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
-        """Return the committed result, if there is one.
-
-        Otherwise return None, and make sure that no attempt with a fencing token up to `last_token` can still commit.
-        """
+        """Return the committed result, or else None after barring the tokens up to `last_token` from committing."""
 
     async def in_database_thread(self, function: Callable[[], object]) -> object:
         """Call `function` in a thread in which an async task may make queries."""
@@ -150,7 +144,7 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
-    """Run an atomic step, and return its committed result.
+    """Return an atomic step's committed result.
 
     The task may catch the function's exception, and continue as if the step had no effect. So earlier attempts, which
     may still be running, are first barred from committing. If one has already committed, its result is used.

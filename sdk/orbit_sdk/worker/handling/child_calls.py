@@ -37,10 +37,7 @@ def publish_child(
     check: CancelCheck,
     pause: Callable[[float], object],
 ) -> Work:
-    """Choose the key of the child that `build` returns, submit the child, and return its receipt.
-
-    `pause` sleeps in the caller's way: in its thread, or in its event loop.
-    """
+    """Submit the child that `build` returns. `pause` sleeps in the caller's thread, or in its event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
     if given_key is None and keys.is_in_branch():
@@ -82,7 +79,6 @@ class _Publication:
         return accepted
 
     def _move_on(self) -> Work:
-        """Record any step's exception that the task has caught, so that a later attempt takes the same path."""
         if self.parent._steps is not None:
             yield from self.parent._steps.move_on()
 
@@ -139,10 +135,7 @@ def gather_children(
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
-    """Return the work that submits the children of `ctx.gather`, waits for them, and returns their results in order.
-
-    The call is counted at once, because a coroutine may do that work later and in another branch.
-    """
+    """Return the work of `ctx.gather`. The call is counted at once, as the work may run later in another branch."""
     naming = steps.name_gather(name, children, check, strict=strict)
     return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
 

@@ -1,7 +1,7 @@
 """Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks.
 
-The private members of `Context` are hidden from handlers, but the rest of the worker uses them. The Django and Celery
-integrations reach them through `AttemptState`. The logic of steps and waits is in `workflows/steps.py`.
+The private members of `Context` are hidden from handlers, but the rest of the worker uses them. Integrations reach them
+through `AttemptState`.
 """
 
 import asyncio
@@ -82,7 +82,7 @@ class Context:
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
-        self._step_values = StepValues  # the class that converts a step's result to and from JSON
+        self._step_values = StepValues
         self._step_retry: RetryPolicy | None = None  # the task's default for the retries of its steps
         self._retry_on: tuple[type[BaseException], ...] | None = None
         self._coroutine_steps = CoroutineSteps()
@@ -378,7 +378,7 @@ class Context:
             raise
         were_awaited = await self.steps_ended()
         if self._steps is not None:
-            # A step has snoozed, or waits for its next try. That ends the attempt, although the handler has returned.
+            # A step's snooze or backoff ends the attempt, although the handler has returned.
             suspension = self._steps.snooze or self._steps.tries.backoff
             if suspension is not None:
                 if self._steps.open_step_error is not None:
@@ -456,10 +456,7 @@ class Context:
         return accepted
 
     def _failure_of(self, error: BaseException) -> BaseException:
-        """Return the exception to report for one that the handler did not catch.
-
-        This also prepares the task's steps, so that a retry repeats the one that failed.
-        """
+        """Return the exception to report for an uncaught one, and let a retry repeat the step that failed."""
         if self._steps is not None and self._steps.tries.is_final(error):  # A step with `retry` gets no further try.
             self._may_retry = False
         if self._steps is not None and not self._steps.in_coroutine:  # `_await_handler` does this for a coroutine.
@@ -530,7 +527,7 @@ class AttemptState:
 
     @property
     def publisher(self) -> ChildPublisher:
-        """The object that submits child tasks. Raises InvalidRequest if the context has no client."""
+        """The publisher. Raises InvalidRequest if the context has no client."""
         return self._context._require_publisher()
 
     @property
@@ -542,7 +539,6 @@ class AttemptState:
         return self._context._retry_requested
 
     def forbid_retry(self) -> None:
-        """Make a failure of this attempt final."""
         self._context._may_retry = False
 
     def forbid_steps(self) -> None:
@@ -561,5 +557,4 @@ class AttemptState:
         return self._context._await_handler(handler)
 
     def failure_of(self, error: BaseException) -> BaseException:
-        """Return the exception to report for one that the handler did not catch."""
         return self._context._failure_of(error)

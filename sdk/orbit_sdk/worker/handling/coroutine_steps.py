@@ -1,4 +1,4 @@
-"""Tracks the steps and waits of an async handler, for `Context`.
+"""Tracks the steps and waits of an async handler.
 
 The handler may run several at once, return while one is still running, or forget to await one.
 """

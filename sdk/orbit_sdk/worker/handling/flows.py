@@ -1,7 +1,7 @@
 """Implements the built-in handler `orbit.flow`, which runs a chain, a group or a chord as its children.
 
-The handler goes through the flow in *stages*. For each stage, it submits child tasks with `ctx.gather`, waits for them,
-and passes their results to the next stage. A chain has a stage for each link, a group has one, and a chord has two.
+Each *stage* gathers child tasks, and passes their results to the next. A chain has a stage for each link, a group has
+one, and a chord has two.
 
 The payload is `{"flow": part, "given": [...]}`, where a part is one of these:
 
@@ -65,7 +65,6 @@ def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     if "group" in part:
         results = _run_stage(ctx, stage=1, parts=part["group"], given=given)
         if is_larger(_with_decimals_marked(ctx, results), RESULT_BYTES_MAX):
-            # Return the tasks' IDs instead of their results. The group's `ctx.gather` has recorded the IDs as a step.
             record = GatherRecord.decode(ctx._require_steps().done[gather_name(1)])
             return short_result(record.task_ids)
         return results
@@ -80,8 +79,7 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     expires_in_ms = None
     deadline = ctx.task.deadline_at
     if deadline is not None:
-        # A later attempt must submit the same children, although less time is left by then. So the time left is
-        # recorded as a step, whose function `max` keeps it at 1 ms or more.
+        # A later attempt must submit the same children, so the time left is recorded as a step.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
@@ -106,11 +104,7 @@ def _with_decimals_marked(ctx: Context, value: Any) -> Any:
 
 
 def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:
-    """Return the child task that runs a part.
-
-    The previous results may be too large for its payload. This raises Fail if a task in the part needs them, and
-    otherwise leaves them out.
-    """
+    """Return a part's child task. If previous results are too large, omit them, or raise Fail if it needs them."""
     payload = _payload(ctx, part, given)
     if has_short_result(given) or is_larger(payload, PAYLOAD_BYTES_MAX):
         receiver = _receiver(part)
@@ -154,6 +148,6 @@ def _receiver(part: Mapping[str, Any]) -> str | None:
 
 
 def built_in_handler(name: str, version: str) -> Handler | None:
-    """Return the handler of flows if that is the one named. Every worker has it without registering it."""
+    """Return the named handler if every worker has it without registering it."""
     is_flow = (name, version) == (FLOW_HANDLER, FLOW_VERSION)
     return Handler(name, version, run_flow, RunIn.THREAD, reader=None, steps=True) if is_flow else None

@@ -1,4 +1,4 @@
-"""Registers handlers: which function runs which task, and where (thread, event loop, process)."""
+"""Registers handlers, and decides whether each runs in a thread, an event loop or a process."""
 
 import enum
 import inspect
@@ -35,13 +35,13 @@ class RunIn(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Reconciler:
-    """Finds out whether an interrupted task took effect. It runs in a thread of the worker, also with `process=True`.
+    """A task's reconcile function. It runs in a thread of the worker, also with `process=True`.
 
     `function` returns Done, NotDone or None, or an awaitable of one. With `atomic`, it reads the completion record.
     """
 
     function: Callable[[Context, Any], object]
-    after_ms: int  # the option `reconcile_after`: NotDone counts only after this long
+    after_ms: int  # the option `reconcile_after`
     atomic: bool
 
     @property
@@ -161,7 +161,7 @@ def _size_in_hello(name: str, version: str, *, has_reconcile: bool) -> int:
 def _handler(
     name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool, sensitive: bool = False
 ) -> Handler:
-    """Create a handler with the reader of its payload. Pickled handlers name this function."""
+    """Create a handler. Pickled handlers name this function."""
     return Handler(name, version, function, run_in, _payload_reader(function, name), steps, sensitive=sensitive)
 
 

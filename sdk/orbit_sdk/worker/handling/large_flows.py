@@ -1,10 +1,9 @@
-"""Shortens the payload and the result of a flow that would exceed Orbit's size limits. Other flows are unchanged.
+"""Shortens the payload and the result of a flow that would exceed Orbit's size limits.
 
 The short form stores what tasks have in common only once: `{"templates": [task, …], "short": part}`. Each task in
 `part` is `[template's index, args, members]`, where the optional `members` differ from the template's.
 
-The short result of a group is `{"$orbit.results_of": ids}`. Code that reads the flow's result gets the parts'
-results from those tasks, with `full_result`.
+The short result of a group is `{"$orbit.results_of": ids}`. `full_result` reads the results from those tasks.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -72,7 +71,7 @@ def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
         return convert(part)
     converted = {}
     for name, inner in part.items():
-        if name == "then":  # A chord's `then` is one part. Every other member is a list of parts.
+        if name == "then":
             converted[name] = _with_tasks(inner, convert)
         else:
             converted[name] = [_with_tasks(member, convert) for member in inner]
@@ -93,7 +92,6 @@ def full_result(result: Any, client: Callable[[], OrbitClient]) -> Any:
     if not has_short_result(result):
         return result
     if isinstance(result, dict):
-        # The publisher serves only to read the tasks' outcomes. It returns None unless all of them have ended.
         outcomes = ChildPublisher(client().credentials, client=client()).outcomes(unpacked(result[_RESULTS_OF]))
         if outcomes is None:
             raise OrbitError("the result of the flow refers to a part that has not ended")

@@ -33,8 +33,7 @@ class OfferedTask:
     exclusive: bool = False  # A key, such as a resource key, forbids other tasks to run alongside it.
 
     def __init__(self, members: Mapping[str, Any]) -> None:
-        # The offer's JSON members become attributes, and the class supplies the defaults. The two times stay text until
-        # their properties are read.
+        # The class supplies the defaults. The two times stay text until their properties are read.
         self.__dict__.update(members)
 
     @property

@@ -1,11 +1,6 @@
 """Resets Django's database connections around each task, as Django does around each web request.
 
 Otherwise a task inherits a connection that the database has closed, or the open transaction of the task before it.
-Each way of running a task has its own entry point:
-
-- `fresh_connections` is for a worker's thread or child process.
-- `borrowed_connections` is for the in-memory Orbit, which runs a task inside the test's own transaction.
-- `ResettingExecutor` and `DatabaseThreads` are for the threads in which coroutines make their queries.
 
 In a program without Django, these functions do nothing.
 """
@@ -46,10 +41,10 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 
 @contextmanager
 def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
-    """Reset this thread's connections before and after the block. A failure to do so is printed, not raised.
+    """Reset a worker thread's connections before and after the block. A failure is printed, not raised.
 
-    With `keeps_own`, a connection that only Orbit has used, and not the project's code, stays open even beyond
-    CONN_MAX_AGE. Celery's child processes use this. They must close the connection once no more tasks arrive.
+    With `keeps_own`, a connection that has run only own statements stays open beyond CONN_MAX_AGE. The caller, such as
+    a Celery child process, must close it once no more tasks arrive.
     """
     reset_connections(keeps_own=keeps_own)
     try:
@@ -60,7 +55,7 @@ def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
 
 @contextmanager
 def borrowed_connections() -> Iterator[None]:
-    """Roll back what the block leaves open, but keep the caller's connections and transactions, such as a test's."""
+    """For the in-memory Orbit: roll back what the block leaves open, but keep the test's own transactions."""
     connections = _connections()
     if connections is None:
         yield
@@ -204,7 +199,7 @@ def known_connections() -> list[Any]:
 def disown(inherited: list[Any]) -> None:
     """In a forked process, make Django forget the parent's connections, so that queries open new ones."""
     _inherited.extend(inherited)
-    # Django is made to forget its pools too. Otherwise new connections would take the parent's sessions from them.
+    # Otherwise new connections would take the parent's sessions from its pools.
     _inherited.extend(take_pools())
     connections = _connections()
     if connections is None:

@@ -40,7 +40,7 @@ def is_closed(session: Any) -> bool:
 
 
 def is_read_only(session: Any, vendor: str) -> bool:
-    """Ask the database server whether the session is read-only. Raises the driver's errors."""
+    """Ask the server whether the session is read-only. Raises the driver's errors."""
     with session.cursor() as cursor:
         cursor.execute(_READ_ONLY_SETTINGS[vendor])
         # On both engines, the last column is the setting's value.

@@ -1,15 +1,13 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/transactions.md).
 
-Django would keep using a useless session. The guard closes it and drains its pool, if any, so that Django connects
-again. It finds such a session in three ways:
+Django would keep using a useless session, so the guard closes it and drains its pool. It finds one in three ways:
 
 1. A call of the driver raises an error that shows it.
 2. A call does not return, and a watchdog thread cuts it. Own statements have a time limit. A task's statement may be
    slow on purpose, so it is cut only if the server's machine stops acknowledging packets.
 3. A *check* fails. That is a query, before a task's first one, which asks whether the session is read-only.
 
-While the main database cannot be reached, a task keeps trying to connect for a while. The guard also records each
-failure, so that `outages.py` can tell an outage from a task's own error.
+The guard also records each failure for `outages.py`.
 """
 
 import math
@@ -147,10 +145,7 @@ def has_refused_writes(alias: str) -> bool:
 
 
 def empty_pool(alias: str) -> Any:
-    """Return the database's pool if it has no working session, and otherwise None.
-
-    That is assumed if the last request for a session timed out although none of the pool's sessions was in use.
-    """
+    """Return the database's pool if its last request timed out although none of its sessions was in use."""
     pool = _empty_pools.get(alias)
     return None if pool is None or pool.closed else pool
 
@@ -170,7 +165,7 @@ def _guards() -> list[Guard]:
 
 
 class Guard:
-    """Limits, checks and replaces the sessions of one connection. Creating it installs it.
+    """The guard of one connection. Creating it installs it.
 
     It wraps the methods of the connection object, because the class belongs to the project's backend. It also takes the
     place of `wrap_database_errors`, which Django enters for each call of the driver.
@@ -380,10 +375,7 @@ class Guard:
     # -- Old sessions
 
     def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
-        """Note whether the project uses the session, and then do what `ensure_connection` does.
-
-        Django calls that method for each cursor and transaction, and so does code that wants the driver's connection.
-        """
+        """Replace `ensure_connection`, which precedes each cursor, transaction and direct use of the session."""
         if not _is_own.get():
             self.is_used_by_project = True
         if earlier_wrapper is not None:
@@ -422,7 +414,7 @@ class Guard:
         return not (is_read_only and must_write)
 
     def _mark_useless(self, session: Any) -> None:
-        """Note that the session must be closed, and have its pool replace the others, which may have failed too."""
+        """Note that the session must be closed, and drain its pool, whose other sessions may have failed too."""
         _failed_at[self._connection.alias] = time.monotonic()
         if session is not self._useless_session:
             self._useless_session = session

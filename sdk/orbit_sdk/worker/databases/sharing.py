@@ -76,7 +76,7 @@ class SharedConnection:
         self._connections[own.alias] = self._shared
 
     def _give_back(self) -> Any:
-        """Restore this thread's own connection and return it, or return None if it has not borrowed the shared one."""
+        """Restore and return this thread's own connection. Return None if it has not borrowed the shared one."""
         if self._borrower != threading.get_ident():
             return None
         own = self._displaced

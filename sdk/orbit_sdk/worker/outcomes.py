@@ -101,8 +101,7 @@ class Suspended(BaseException):
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
         self.retry_of = retry_of  # The failure that is retried after this wait, if any.
-        # The worker, not the task, asks for the wait, as for a Celery rate limit. A worker with `--burst` then waits
-        # for it.
+        # The worker, not the task, asks for the wait, as for a Celery rate limit. `--burst` waits for such a task.
         self.is_postponed = is_postponed
         super().__init__(f"waits for {dict(wait)}")
 
@@ -159,7 +158,7 @@ def checked_code(code: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The outcome of an attempt, for `finish`. `result`, `details` and `wait` are JSON text."""
+    """An attempt's outcome. `result`, `details` and `wait` are JSON text."""
 
     outcome: str
     result: str | None = None
@@ -220,10 +219,7 @@ def report_of_result(result: Any) -> Report:
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """Return the report of a handler that raised. It can be CANCELED only if the attempt was `asked_to_stop`.
-
-    This never raises, however broken the exception is.
-    """
+    """Return the report of a handler that raised. This never raises, however broken the exception is."""
     try:
         return _report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=with_traceback)
     except BaseException as fault:  # such as a subclass of Fail that did not call `super().__init__`

@@ -88,7 +88,6 @@ class Runtime:
         self._pulse = Pulse(on_beat)
         self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * KEY_HOLDING_SHARE)
 
-        # EXACT reads a fraction as a float, unless that would lose digits.
         numbers = Numbers.DECIMAL if settings.decimals else Numbers.EXACT
         self.protocol = WorkerProtocol(profile, self, numbers=numbers)
         self._connector = Connector(
@@ -144,10 +143,7 @@ class Runtime:
         )
 
     async def run(self) -> int:
-        """Run until drained, and return the number of attempts left unfinished.
-
-        Raises WorkerRefused and WorkerStuck.
-        """
+        """Run until drained, and return the number of unfinished attempts. Raises WorkerRefused and WorkerStuck."""
         self._events.start()
         orphan_guard = guard_against_orphans()
         ticker = asyncio.ensure_future(self._tick())

@@ -352,7 +352,7 @@ class Worker:
         return reserved
 
     def _profile(self) -> Profile:
-        """Return what the worker announces to the server. Raises ConfigError if it cannot run its handlers."""
+        """Return what the worker announces. Raises ConfigError if it cannot run its handlers."""
         if not len(self.handlers):
             raise ConfigError("a worker needs a handler: use @worker.handler(…)")
         for handler in self.handlers:

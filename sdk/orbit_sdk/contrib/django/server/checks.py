@@ -1,8 +1,4 @@
-"""Checks `OPTIONS["NODE"]` for `manage.py check`.
-
-NODE makes a project use a production server of its own. That server is *embedded* if `manage.py orbit` runs it. It is
-installed in the project's Python environment, or in the one that `NODE["PYTHON"]` names.
-"""
+"""Checks `OPTIONS["NODE"]` for `manage.py check`."""
 
 import sys
 from collections.abc import Iterator
@@ -29,7 +25,6 @@ from orbit_sdk.shared.version import VERSION
 
 @register
 def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check each backend's NODE, and the server that it would run."""
     first_by_name: dict[str, tuple[str, NodeOptions]] = {}
     for alias, backend in orbit_backends().items():
         place = f"TASKS[{alias!r}]"
@@ -40,14 +35,13 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             continue
         if node is None:
             continue
-        # `node.name` is `application/namespace`. Backends that share a namespace must have the same NODE.
         first_place, first = first_by_name.setdefault(node.name, (place, node))
         if first != node:
             problem = f'NODE differs from that of {first_place}, so it needs its own NODE["NAMESPACE"]'
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
         if node.has_weak_key and not _is_development():
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
-        # `own_url` returns a URL if this process or its parent runs the server, so it was checked already.
+        # A server that this process or its parent runs has been checked already.
         if node.is_embedded and not own_url(node):
             yield from _check_server(place, node)
 
@@ -82,7 +76,6 @@ def _is_development() -> bool:
 
 
 def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
-    """Check that the server is installed, has the SDK's version and accepts its settings."""
     try:
         require_platform()
         problems = invalid_settings(node)

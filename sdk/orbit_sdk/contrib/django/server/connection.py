@@ -2,12 +2,9 @@
 
 The first of these that applies decides:
 
-1. The backend's OPTIONS in TASKS, which are the argument `options` here. With NODE, the project runs a production
-   server of its own (see `production`). CLIENT, or URL and CREDENTIALS_FILE, name a server that runs elsewhere.
-2. The environment, whose variables can give a credentials file or a token, and a URL.
-3. With DEBUG, a development server that `manage.py orbit` runs in the project's folder `.orbit` (see `development`).
-
-In names, "node" means a server.
+1. The backend's OPTIONS: NODE, CLIENT, or URL and CREDENTIALS_FILE.
+2. The environment: a credentials file or a token, and a URL.
+3. With DEBUG, the development server.
 """
 
 import os
@@ -51,32 +48,24 @@ def shared_outbox_marker() -> Path:
 
 
 def uses_development_node(options: Mapping[str, Any]) -> bool:
-    """Return whether the backend's tasks go to the development server."""
-    # The environment chooses it by naming its credentials file, or with DEBUG by naming no server. OPTIONS come first.
     is_chosen_by_environment = environment_names_development_node() or (settings.DEBUG and not _is_in_environment())
     return is_chosen_by_environment and not is_in_options(options)
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:
-    """Return whether new entries are marked for the development server, instead of getting the usual destination.
-
-    That is so if another server uses the same outbox, so that neither takes the other's entries (see `guards`).
-    """
+    """Return whether new entries get the development server's own destination in a shared outbox (see `guards`)."""
     return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
 
 
 def is_configured(options: Mapping[str, Any]) -> bool:
-    """Return whether the options or the environment configure a server, so that no development server is needed."""
     return _is_in_environment() or is_in_options(options)
 
 
 def _is_in_environment() -> bool:
-    """Return whether the environment gives a credentials file or a token."""
     return any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
 
 
 def is_in_options(options: Mapping[str, Any]) -> bool:
-    """Return whether the options themselves name a server."""
     has_client_or_node = "CLIENT" in options or options.get("NODE") is not None
     return has_client_or_node or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
 
@@ -84,11 +73,8 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 def needs_development_node(options: Mapping[str, Any]) -> bool:
     """Return whether `manage.py orbit` must run the development server.
 
-    It must if no server is configured. It also must if the environment names only the development server's credentials
-    file, as it does in a shell that is set up for the `orbit` command.
-
-    `manage.py orbit` gives its own worker both that file and a URL. With a URL the answer is false, so that the worker
-    does not start a second server.
+    A shell that is set up for the `orbit` command names only that server's credentials file. `manage.py orbit` gives
+    its own worker a URL too, so that the worker does not start a second server.
     """
     if not is_configured(options):
         return True
@@ -100,7 +86,6 @@ def needs_development_node(options: Mapping[str, Any]) -> bool:
 
 
 def environment_names_development_node() -> bool:
-    """Return whether the environment names the development server, as in a shell that runs the `orbit` command."""
     path = os.environ.get(FILE_VARIABLE, "").strip()
     return bool(path) and Path(path).resolve() == development_credentials().resolve()
 
@@ -127,9 +112,9 @@ def configured_credentials(node: NodeOptions) -> Credentials:
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Read credentials from OPTIONS, the environment or the development server, in that order. Raises ConfigError.
+    """Read the backend's credentials. Raises ConfigError.
 
-    With NODE, they name one server that is running now, and ConnectionLost is raised if there is none.
+    With NODE, they name a server that is running now. Raises ConnectionLost if there is none.
     """
     node = node_options(options)
     if node is not None:

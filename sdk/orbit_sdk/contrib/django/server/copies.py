@@ -1,12 +1,8 @@
 """Keeps a copy of the project's database from sending the original's outbox, or using its Orbit servers.
 
-A staging clone of a production database contains production's pending entries, and the addresses of its Orbit servers.
-A relay on the clone would run those tasks a second time.
-
-So the database stores a *fingerprint* of where it has been used: identifiers of the database (its `places`), its
-database `servers`, and digests of the project's secret `keys` (see `orbit_sdk.shared.fingerprints`). A copy carries the
-original's fingerprint, which does not match the fingerprint that is taken now. The copy is refused until an operator
-confirms it with `manage.py orbit_confirm_database`.
+A staging clone contains production's pending entries and server addresses, so its relay would run those tasks again.
+The database therefore stores a *fingerprint* of where it has been used (see `orbit_sdk.shared.fingerprints`). A copy
+carries the original's, which does not match the one that is taken now.
 """
 
 import hashlib
@@ -30,16 +26,12 @@ if TYPE_CHECKING:  # Backends are imported before models are.
 
 
 class ProjectGuard:
-    """Checks whether the database `using`, by default the outbox's, is a copy.
-
-    A relay calls `require_original` before each round. `guards.admit_worker` asks for an `objection` when a worker
-    starts.
-    """
+    """Checks whether the database `using`, by default the outbox's, is a copy."""
 
     def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
         self._has_seen_fingerprint = False  # also true if this guard has written it
-        self._passed_at = -math.inf  # when the check last passed, by the monotonic clock
+        self._passed_at = -math.inf  # by the monotonic clock
 
     def require_original(self) -> None:
         """Raise ConfigError for a copy, or else update the fingerprint. It checks at most once in CHECK_SECONDS."""
@@ -65,8 +57,7 @@ class ProjectGuard:
         current = self._current()
         row = self._rows().first()
         stored = current if row is None else Fingerprint.from_json(row.fingerprint)
-        # `added_to` adds the earlier keys from the stored fingerprint. In a copy those are the original's keys, which
-        # would make the server take the copy for the original.
+        # In a copy, the stored keys are the original's, and would make the server take it for the original.
         keys = current.keys if current.is_copy_of(stored) else current.added_to(stored).keys
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
@@ -75,12 +66,11 @@ class ProjectGuard:
         return self.refusal() if self.is_copy() else ""
 
     def refusal(self) -> str:
-        """Return the message that refuses a copy, and says how to confirm it."""
         refusal = (
             "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To allow "
             f"sending the copied outbox from here, run `manage.py {self._confirmation()}`"
         )
-        # Such a row shows that the project has run an Orbit server of its own, with the option NODE.
+        # Such a row shows that the project has used NODE.
         if apps.get_model("orbit_outbox", "NodeDatabase").objects.using(self._using).exists():
             refusal += (
                 ".\nThat does not confirm Orbit's database. With NODE, start `manage.py orbit`, which checks both"
@@ -95,7 +85,6 @@ class ProjectGuard:
                 self._rows().update(fingerprint=self._current().to_json())
 
     def _confirmation(self) -> str:
-        """Return the management command that confirms this copy."""
         database = "" if self._using == "default" else f" --database {self._using}"
         return f"orbit_confirm_database{database} {self.copy_id()}"
 
@@ -112,7 +101,7 @@ class ProjectGuard:
             return list(cursor.fetchone())
 
     def _compare(self) -> None:
-        """Compare the stored fingerprint with the current one. Raise ConfigError for a copy, or else update it."""
+        """Raise ConfigError for a copy, or else update the stored fingerprint."""
         row = self._rows().first()
         if row is None:
             self._adopt()
@@ -135,11 +124,9 @@ class ProjectGuard:
         self._has_seen_fingerprint = True
 
     def _current(self) -> Fingerprint:
-        """Take the fingerprint of the database as it is now."""
         return take_fingerprint(connections[self._using], self._rows().model._meta.db_table, _secret_keys())
 
     def _rows(self) -> QuerySet[ProjectDatabase]:
-        """Return a query for the table whose single row has the stored fingerprint."""
         model: type[ProjectDatabase] = apps.get_model("orbit_outbox", "ProjectDatabase")
         return model.objects.using(self._using)
 

@@ -1,8 +1,7 @@
-"""Derives Orbit's database from the project's, if the project runs its own server and names no database for it.
+"""Derives Orbit's database from the project's.
 
-That is so if the option NODE has neither DATABASE_URL nor URL. Orbit's tables then go next to the outbox: into the
-schema `orbit` on PostgreSQL, and otherwise into a database or file whose name ends with `_orbit`. `derived_urls` builds
-the URL that the server gets.
+Orbit's tables go next to the outbox: into the schema `orbit` on PostgreSQL, and otherwise into a database or file whose
+name ends with `_orbit`.
 """
 
 from dataclasses import dataclass
@@ -65,7 +64,7 @@ def derived_database() -> DerivedDatabase:
     return DerivedDatabase(alias, vendor, str(path.with_stem(path.stem + SUFFIX)))
 
 
-@own_statements()  # limits the time of each query
+@own_statements()
 def create_derived_database() -> None:
     """Create a missing MariaDB or MySQL database. The server creates a schema or a file itself. Raises ConfigError."""
     database = derived_database()

@@ -16,7 +16,6 @@ from orbit_sdk.contrib.django.server.derived import DerivedDatabase, cannot_deri
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 
-# The OPTIONS that are dropped, by vendor.
 _SESSION_OPTIONS = {
     "postgresql": {
         *("pool", "isolation_level", "server_side_binding", "prepare_threshold", "client_encoding"),
@@ -28,8 +27,7 @@ _SESSION_OPTIONS = {
         *("binary_prefix", "client_flag", "database", "db"),
     },
 }
-# Matches the arguments that are dropped from libpq's `options` string: the search path, transaction defaults and
-# timeouts. The rest of that string is kept, because some hosting providers select a server with it.
+# Only these arguments are dropped from libpq's `options`, because some hosting providers select a server with others.
 _SESSION_ARGUMENT = re.compile(
     r"(?<!\S)(?:-c\s*|--)(?:search[_-]path|default[_-]transaction[\w-]+|[\w-]+timeout)=(?:\\.|\S)*", re.IGNORECASE
 )
@@ -99,5 +97,4 @@ def _url(scheme: str, address: str, name: str, values: dict[str, str]) -> str:
 
 
 def _texts(values: Mapping[str, object]) -> dict[str, str]:
-    """Return the values as strings, without the empty ones."""
     return {name: str(value) for name, value in values.items() if value not in (None, "")}

@@ -56,14 +56,13 @@ SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user cr
 class DevelopmentNode:
     """Runs the development server during a `with` block, on a loopback port.
 
-    The server gets an application and a namespace that are named `project`, a credential, and an operator for its admin
-    site. `policy` applies only when the namespace is created. `report` receives messages for the developer.
+    `project` names its application and namespace. `policy` applies only when the namespace is created.
 
-    Entering the block sets these attributes, or raises ConfigError if there is no server to start or it does not start:
+    Entering the block raises ConfigError if the server is missing or does not start. Otherwise it sets:
 
     - `url`: the server's address.
-    - `is_shared`: whether another command already runs the project's server. That server is then used.
-    - `password`: the operator's password. It is set only if `is_shared` is false.
+    - `is_shared`: whether another command already runs the project's server, which is then used.
+    - `password`: the operator's password, unless `is_shared`.
     """
 
     def __init__(
@@ -104,7 +103,7 @@ class DevelopmentNode:
         server = self._server()
         self.password = self._secret("password")
         credentials = development_credentials()
-        # Take the port of the last run, so that running web processes find the server again, or else any free port (0).
+        # Prefer the port of the last run, so that running web processes find the server again.
         listener = self._stack.enter_context(listen("127.0.0.1", [_last_port(), 0]))
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.url = f"http://{address}"
@@ -135,8 +134,7 @@ class DevelopmentNode:
             return server, self._environment(server, f"127.0.0.1:{_last_port()}")
 
     def _environment(self, server: list[str], address: str) -> dict[str, str]:
-        """Return the environment variables for the command `server`. The user's ORBIT_DATABASE_URL replaces SQLite."""
-        # A server with its own virtual environment must not inherit the project's import paths.
+        """Return the server's environment variables. The user's ORBIT_DATABASE_URL replaces SQLite."""
         has_own_packages = Path(server[0]).is_relative_to(self.folder)
         return {
             "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / DATABASE_FILE}",
@@ -147,10 +145,7 @@ class DevelopmentNode:
         }
 
     def _server(self) -> list[str]:
-        """Return the command that runs the server, installing the server first if there is none.
-
-        It prefers a server that the user has installed: in `.orbit`, beside this Python, or on the PATH.
-        """
+        """Return the command that runs the server. One is installed only if the user has supplied none."""
         for program in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
             if program.exists():
                 return [str(program)]
@@ -160,10 +155,10 @@ class DevelopmentNode:
         return self._server_from_source()
 
     def _server_from_source(self) -> list[str]:
-        """Return the command for the server that is in the place from which the SDK was installed.
+        """Return the command for the server from the same source as the SDK.
 
-        A checkout of Orbit with a virtual environment is run directly. Otherwise the server is installed in a virtual
-        environment of its own, because it may need another version of Django than the project.
+        Unless that is a checkout with a virtual environment, the server is installed in an environment of its own,
+        because it may need another version of Django than the project.
         """
         environment = self.folder / f"server-{VERSION}{_server_extra()}"
         program = environment / "bin" / PROGRAM
@@ -178,8 +173,8 @@ class DevelopmentNode:
             python = source.checkout / ".venv" / "bin" / "python"
             if python.exists():
                 return [str(python), str(source.checkout / "manage.py")]
-        stamp = environment / "sdk-fingerprint"  # records the SDK for which the server was installed
-        fingerprint = sdk_fingerprint()  # changes with each build of the SDK, even within one version
+        stamp = environment / "sdk-fingerprint"
+        fingerprint = sdk_fingerprint()
         is_up_to_date = program.exists() and stamp.exists() and stamp.read_text() == fingerprint
         if not is_up_to_date:
             self._install(source, environment)
@@ -201,15 +196,14 @@ class DevelopmentNode:
     def _succeeds(self, command: list[str]) -> bool:
         """Run a command that writes to the log, and return whether it succeeded.
 
-        A stop signal must not leave the command running. So signals are deferred while the process is started, until
-        `__exit__` is certain to end it.
+        Stop signals are deferred until `__exit__` is certain to end the process.
         """
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:
             process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
             self._stack.callback(process.wait)
             self._stack.callback(process.terminate)
-        if signals:  # the stop signals that arrived during the block
+        if signals:
             sys.exit(128 + signals[0])  # the usual exit status after a signal
         return process.wait() == 0
 
@@ -257,7 +251,6 @@ def _update_credentials(**members: object) -> None:
 
 
 def _how_to_supply_server(folder: Path) -> str:
-    """Return the instructions for installing the server by hand."""
     environment = shlex.quote(str(folder / SUPPLIED_SERVER))
     if is_published():
         advice, package = "Install the server", f"orbit-server{_server_extra()}=={VERSION}"
@@ -276,5 +269,4 @@ def _how_to_supply_server(folder: Path) -> str:
 
 
 def _server_extra() -> str:
-    """Return the package's extra with the driver for ORBIT_DATABASE_URL, such as `[mysql]`, or an empty string."""
     return server_extras(os.environ.get("ORBIT_DATABASE_URL", ""))

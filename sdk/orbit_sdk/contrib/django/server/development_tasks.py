@@ -1,7 +1,6 @@
-"""Finds the tasks that a project with NODE has left in its development server.
+"""Finds the tasks that a project sent to its development server before it set NODE.
 
-Before it set NODE, the project may have sent entries to the development server. `identity` checks that the production
-server knows the tasks that the outbox has sent, and must leave those tasks out of that check.
+`identity` must not expect the production server to know them.
 """
 
 import logging

@@ -1,16 +1,13 @@
 """Lists running servers in the project's database, and sends a process's requests to one of them.
 
-With the option NODE, each `manage.py orbit` runs a server, so a project's servers come and go with its instances. The
-command keeps its server's address in the table `NodeAddress` (see `published`, near the end). The rows' times come from
-the database's clock, so the clocks of the machines need not agree.
+Each `manage.py orbit` keeps its embedded server's address in the table `NodeAddress` (see `published`). The rows' times
+come from the database's clock, so the clocks of the machines need not agree.
 
-Other processes read the table with `node_urls`, and a transport tries those URLs in order. There are three users:
+Other processes read the table with `node_urls`, and a transport tries those URLs in order:
 
 - The backend's client has a `NodeTransport`, which reads the table for each request unless the URL is known.
-- Clients and workers that the project creates itself get their transports from `ProjectNodes`. These cache the URLs.
+- The project's own clients and workers use `ProjectNodes`, which caches the URLs.
 - A worker of `manage.py orbit` that runs no server itself uses `node_finder` and `following_transport`.
-
-In names, "node" means a server, and the argument `node` is the parsed NODE option.
 """
 
 import asyncio
@@ -72,15 +69,14 @@ def node_urls(node: NodeOptions) -> list[str]:
             "Orbit's nodes run on other machines and listen only on loopback addresses. "
             'Set NODE["BIND"] to reach them over a private network, or NODE["URL"] to reach them through a proxy'
         )
-    return list(dict.fromkeys(local + remote))  # without duplicates
+    return list(dict.fromkeys(local + remote))
 
 
 @lru_cache(maxsize=16)
 def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
     """Raise ConnectionLost if the project's database is a copy, whose addresses are the original's servers.
 
-    `addresses` is only the key of the cache. The check is thus repeated when the addresses change, and not for every
-    request.
+    `addresses` is only the cache key, so that the check is repeated when they change.
     """
     guard = ProjectGuard()
     if guard.is_copy():
@@ -101,8 +97,7 @@ def own_url(node: NodeOptions) -> str:
 class _Routes[TransportT]:
     """Chooses the server and the token for a request. A *route* is such a pair.
 
-    A project has several tokens while it changes its secret key, one for each key. This class does no I/O itself, so
-    that blocking and async transports can share it.
+    It does no I/O, so that blocking and async transports can share it.
     """
 
     def __init__(self, node: NodeOptions, connect: Callable[[Credentials], TransportT]) -> None:
@@ -152,15 +147,12 @@ class _Routes[TransportT]:
 
 
 class NodeTransport:
-    """Sends each request to a running server."""
-
     def __init__(self, node: NodeOptions) -> None:
         self._node = node
         self._routes = _Routes(node, HttpTransport)
 
     def send(self, request: Request, *, timeout: float) -> Response:
         attempts = self._routes.attempts(self.urls(), request)
-        # `drive` sends the request through each transport that `attempts` yields, and passes back the outcome.
         return drive(attempts, lambda transport: transport.send(request, timeout=timeout))
 
     @property
@@ -204,7 +196,7 @@ class ProjectNodes:
 
 
 def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
-    """Return the function for `Worker.find_nodes`, given a backend's OPTIONS, or None if the server's URL is fixed."""
+    """Return the function for `Worker.find_nodes`, or None if the server's URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -212,7 +204,7 @@ def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
 
 
 def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
-    """Return the transport for background jobs, given a backend's OPTIONS, or None if the server's URL is fixed."""
+    """Return the transport for background jobs, or None if the server's URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -220,7 +212,7 @@ def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
 
 
 class _RecentUrls:
-    """Caches the servers' URLs. It reads them once per heartbeat and after a failure, instead of for each request."""
+    """Caches the servers' URLs for one heartbeat interval."""
 
     def __init__(self, read: Callable[[], list[str]]) -> None:
         self._read = read
@@ -242,7 +234,7 @@ class _RecentUrls:
 
 
 class _FollowingTransport(NodeTransport):
-    """A NodeTransport with cached URLs. It follows servers that come and go, because a failure expires the cache."""
+    """A NodeTransport with cached URLs, which it reads again after a failure."""
 
     def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
         super().__init__(node)
@@ -260,8 +252,6 @@ class _FollowingTransport(NodeTransport):
 
 
 class _AsyncFollowingTransport:
-    """The async form of `_FollowingTransport`."""
-
     def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
         self._routes = _Routes(node, AsyncHttpTransport)
         self._recent = recent
@@ -287,8 +277,8 @@ class _AsyncFollowingTransport:
 def _read_urls_in_worker(node: NodeOptions) -> list[str]:
     """Return the URLs of the running servers. Raises ConnectionLost.
 
-    It gives all later database connections of the process the worker's time limits and its recovery from a failover.
-    That is why web processes must not call it.
+    Web processes must not call this: it gives all later database connections the worker's time limits and its recovery
+    from a failover.
     """
     guard_new_connections(connections)
     return _read_in_thread(node)
@@ -334,7 +324,7 @@ def require_table() -> None:
 
 @contextmanager
 def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iterator[None]:
-    """Keep `url` in the table of addresses during the block, whenever the server is ready. A thread renews the row."""
+    """Keep `url` in the table of addresses during the block, whenever the server is ready."""
     identity = {"namespace": node.name, "machine": socket.gethostname(), "url": url}
     stopping, was_written = threading.Event(), threading.Event()
 
@@ -342,7 +332,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
         guard_connections()
         while True:
             is_last = stopping.is_set()  # The last pass deletes the row.
-            with job_connection.borrowed(), own_statements():  # Background jobs share this one connection.
+            with job_connection.borrowed(), own_statements():
                 _write(identity, is_listed=not is_last and is_ready())
             release_connections()
             was_written.set()
@@ -385,7 +375,6 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
 
 
 def _store(identity: dict[str, str], *, seen_at: Expression) -> None:
-    """Update or insert this server's row. An insert also deletes the expired rows."""
     if not _addresses().filter(**identity).update(seen_at=seen_at):
         _addresses().create(**identity, seen_at=seen_at)
         _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by instances that were killed

@@ -26,7 +26,7 @@ _PIP_VARIABLES = (
 def inherited_environment() -> dict[str, str]:
     """Return this process's environment, without what would mix the project with the server.
 
-    Each value is a `Secret`: a string whose `repr` hides it, so that error reports do not show it.
+    Each value is a `Secret`, so that error reports do not show it.
     """
     environ: dict[str, str] = {
         name: Secret(value) for name, value in os.environ.items() if name not in _PROJECT_VARIABLES
@@ -42,23 +42,19 @@ def inherited_environment() -> dict[str, str]:
 
 
 def isolated_environment() -> dict[str, str]:
-    """Return the environment for a server with its own virtual environment, without the project's import paths."""
+    """Return the environment for a server with its own virtual environment."""
     return {name: value for name, value in inherited_environment().items() if name not in _IMPORT_VARIABLES}
 
 
 def installer_environment() -> dict[str, str]:
-    """Return the environment for installing the server, without the project's import paths and pip options.
-
-    pip would skip any dependency that it finds on PYTHONPATH.
-    """
+    """Return the environment for pip, which would skip any dependency that it finds on PYTHONPATH."""
     return {name: value for name, value in isolated_environment().items() if name not in _PIP_VARIABLES}
 
 
 def _is_for_project(folder: Path) -> bool:
     """Return whether a folder on PYTHONPATH must be kept from the server.
 
-    That is one of `_AGENT_FOLDERS`, or the project's own folder, which Heroku and some launchers add and whose modules
-    could shadow the server's. The project's folder stays if it contains the server or a `sitecustomize.py`.
+    Heroku and some launchers add the project's own folder, whose modules could shadow the server's.
     """
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True

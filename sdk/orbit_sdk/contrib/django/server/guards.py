@@ -1,17 +1,11 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
-`guard_for` chooses the check. With most servers it is `ProjectGuard`, which refuses a copy of the project's database.
+For most servers, `ProjectGuard` is enough. But if a developer connects to the database of a real deployment, the
+development server would run that deployment's tasks. Every other server leaves a *mark* there: a `NodeDatabase` row, or
+the stored fingerprint. An outbox with a mark is *shared*.
 
-The development server needs more. If a developer connects to a database that a real deployment uses too, the
-development server would take that deployment's entries and run its tasks. Every other server leaves a *mark* in the
-database: a `NodeDatabase` row, or the fingerprint that `ProjectGuard` stores. If `DevelopmentGuard` finds a mark, it
-calls the outbox *shared*.
-
-In a shared outbox, the development server gets a destination of its own: the alias with the suffix DEVELOPMENT. The
-developer's web processes must write their entries with that suffix too. The guard tells them by creating a file in the
-folder `.orbit`, which `destination_of` looks for.
-
-The argument `using` names a database, and `alias` a backend in TASKS.
+In a shared outbox, the development server takes only entries whose destination has the suffix DEVELOPMENT. A file in
+`.orbit` tells the developer's web processes to add that suffix (see `destination_of`).
 """
 
 import logging
@@ -42,9 +36,8 @@ def guard_for(credentials: Credentials, alias: str | None, using: str | None = N
     return development_guard(alias, using) if is_development_node(credentials) else ProjectGuard(using)
 
 
-@own_statements()  # limits the time of each query
+@own_statements()
 def development_guard(alias: str | None, using: str | None = None) -> DevelopmentGuard:
-    """Return a guard for the development server, after it has chosen which entries that server takes."""
     guard = DevelopmentGuard(using, alias)
     try:
         guard.choose_entries()
@@ -107,7 +100,7 @@ class DevelopmentGuard(ProjectGuard):
         try:
             pending = OutboxEntry.objects.using(self._using).filter(state=OutboxState.PENDING)
             count = pending.filter(destination=alias_in(self._destination)).count()
-            confirmation = self._confirmation()  # the command `orbit_confirm_database`, with its arguments
+            confirmation = self._confirmation()
         except DatabaseError as error:
             return f"the project's outbox cannot be read: {error}"
         finally:
@@ -119,7 +112,6 @@ class DevelopmentGuard(ProjectGuard):
         )
 
     def objection(self) -> str:
-        """Return why the development server may not use this outbox, or an empty string."""
         if self._destination != destination_of(self._alias):  # The marker file has been created or deleted since.
             return "the development server's part of the outbox has changed; restart this command"
         if not self._may_take_others_work():
@@ -145,11 +137,7 @@ class DevelopmentGuard(ProjectGuard):
         return not has_own_destination or self.is_copy()
 
     def confirm(self) -> None:
-        """Give the whole outbox to the development server, for `manage.py orbit_confirm_database`.
-
-        It deletes the marks, and removes the suffix from the destinations of the development server's entries and
-        commands.
-        """
+        """Give the whole outbox to the development server, for `manage.py orbit_confirm_database`."""
         with transaction.atomic(using=self._using):
             super().confirm()
             for marks in self._marks():
@@ -163,10 +151,7 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        """Raise ConfigError if there is an objection. `require_original` calls this before a relay's round.
-
-        Unlike the base class, this stores no fingerprint, which would count as another server's mark.
-        """
+        """Raise ConfigError for an objection. No fingerprint is stored, because it would count as a mark."""
         objection = self.objection()
         if objection:
             raise ConfigError(objection)
@@ -174,9 +159,8 @@ class DevelopmentGuard(ProjectGuard):
     def _marks(self) -> list[QuerySet[Model]]:
         """Return queries for the marks that other servers have left.
 
-        The project may have further backends whose OPTIONS name their own servers. Their marks do not count, because
-        their entries have other destinations. A `NodeDatabase` row names its namespace, so it can be excluded. The
-        fingerprint does not say who stored it, so it counts only if there is no such backend.
+        Marks of backends whose OPTIONS name their own servers do not count, because their entries have other
+        destinations. The fingerprint does not say who stored it, so it counts only if there is no such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]

@@ -3,15 +3,10 @@
 A second database would fire every schedule again, and would not know the tasks that wait in the first. A copy or a
 restored backup of either the project's or Orbit's database can repeat work, so those are refused too.
 
-The project *adopts* the first Orbit database that it meets, by storing its ID in a `NodeDatabase` row. From then on,
-each starting server reports on its database, and `DatabaseGuard.admit` decides whether it may serve. There are two
-kinds of reasons to refuse it:
+The project *adopts* the first Orbit database that it meets, by storing its ID in a `NodeDatabase` row. A confirmation
+sets `accepts_copy` in that row, until a server has started with it.
 
-- An *objection* is found here. An operator can override it with `manage.py orbit_confirm_database`, which calls
-  `confirm_database`. Such a *confirmation* sets `accepts_copy` in the row, until a server has started with it.
-- An *obstacle* is reported by the server itself, and no confirmation overrides it.
-
-The argument `namespace` has the form `application/namespace`. NODE is the option that makes a project run its server.
+The argument `namespace` has the form `application/namespace`.
 """
 
 import logging
@@ -50,23 +45,19 @@ _ORBIT_COPY = "Orbit's database is a copy, and may repeat the work of the origin
 class DatabaseGuard:
     """Checks the database of the server that one `manage.py orbit` runs.
 
-    `production_node` sends `last_sent` and `outbox` to the server, which checks them against its database. It calls
-    `admit` at each start of the server, `end_confirmation` once the server is ready, and `is_current` at each
-    heartbeat.
-
     If the database is refused after the command has begun to work, the guard calls `stop` once, and sets `refusal`.
     """
 
     def __init__(self, alias: str, namespace: str, stop: Callable[[], None]) -> None:
-        self.refusal = ""  # why `stop` was called
+        self.refusal = ""
         self._alias = alias
         self._backend_option = "" if alias == "default" else f" --backend {alias}"
         self._namespace = namespace
         self._stop = stop
-        self._admitted_id = ""  # the ID of the database that this command has served; empty before its first server
+        self._admitted_id = ""  # empty before this command's first server
         self._lock = threading.Lock()
 
-    @own_statements()  # limits the time of each query
+    @own_statements()
     def last_sent(self) -> str | None:
         """Return the id of a recently sent task, if any. Raises ConfigError.
 
@@ -75,7 +66,7 @@ class DatabaseGuard:
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
         sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias))
         sent = sent.order_by("-next_attempt_at", "-pk")  # An index has this order.
-        development_task_ids = left_in_development()  # The development server got these, so this one lacks them.
+        development_task_ids = left_in_development()
         try:
             if not _databases().filter(namespace=self._namespace).exists():
                 return None  # No database is adopted yet, so any sent entries went to another server.
@@ -105,10 +96,10 @@ class DatabaseGuard:
     def admit(
         self, database_id: str, is_copy: bool = False, is_restored: bool = False, obstacles: Sequence[str] = ()
     ) -> None:
-        """Raise ConfigError unless a starting server may serve this database. A project adopts its first one.
+        """Raise ConfigError unless a starting server may serve this database.
 
-        The arguments are the server's findings about its own database. `is_copy` means that Orbit's database is a copy,
-        and `is_restored` that it lacks the task from `last_sent`.
+        The arguments are the server's findings about its own database. `is_restored` means that it lacks the task from
+        `last_sent`.
         """
         is_restart_on_same_database = database_id == self._admitted_id and not is_copy
         if is_restart_on_same_database:
@@ -146,10 +137,7 @@ class DatabaseGuard:
 
     @own_statements()
     def end_confirmation(self) -> None:
-        """Use up a confirmation, so that the next copy needs its own. Raises ConfigError.
-
-        Call this when the server is ready.
-        """
+        """Use up a confirmation once the server is ready, so that the next copy needs its own. Raises ConfigError."""
         try:
             _databases().filter(namespace=self._namespace, accepts_copy=True).update(accepts_copy=False)
         except DatabaseError as error:
@@ -162,8 +150,8 @@ class DatabaseGuard:
         project = ProjectGuard()
         rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
-        # A project that is about to be refused should not adopt a database yet. But if Orbit's database is a copy or a
-        # backup, the operator must be able to confirm it, and that confirmation is stored in the `NodeDatabase` row.
+        # A project that is about to be refused should not adopt a database yet, unless the row is needed to confirm a
+        # copy or a backup of Orbit's database.
         confirmation_needs_row = is_copy or is_restored
         is_project_refused = bool(obstacles) or is_project_copy
         if confirmation_needs_row or not is_project_refused:
@@ -198,10 +186,7 @@ class DatabaseGuard:
         return ".\n".join(lines)
 
     def _listed(self, objections: Sequence[str]) -> str:
-        """Join the objections into one message.
-
-        It adds `--backend` to the commands that the server suggests, because the server does not know its alias.
-        """
+        """Join the objections. Suggested commands get `--backend`, because the server does not know its alias."""
         command = "`manage.py orbit_server"
         return ".\nAlso, ".join(objections).replace(command, command + self._backend_option)
 
@@ -236,8 +221,7 @@ def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored:
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:
     """Accept the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing.
 
-    `database_id` is the ID that the refusal has shown. It identifies either an Orbit database, or a copy of the
-    project's database. In both cases, a copy of the project's database is accepted too.
+    `database_id` identifies an Orbit database, or a copy of the project's. Such a copy is accepted in both cases.
     """
     project = project or ProjectGuard()
     try:

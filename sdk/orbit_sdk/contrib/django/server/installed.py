@@ -1,9 +1,7 @@
 """Finds the installed server, and builds the commands and the environment variables that run it for NODE.
 
-The server is a Django project of its own, so it is never imported: it only runs in other processes. It is installed
-either in the project's Python environment, or in the one that `NODE["PYTHON"]` names.
-
-In names, "node" means a server, and the argument `node` is the parsed NODE option.
+The server is a Django project of its own, so it is never imported. It is installed in the project's Python environment,
+or in the one that `NODE["PYTHON"]` names.
 """
 
 import importlib.metadata
@@ -38,7 +36,6 @@ class ServerNotInstalled(ConfigError):
 
 
 def require_platform() -> None:
-    """Raise ServerNotInstalled on Windows, where the server does not run."""
     if sys.platform == "win32":
         raise ServerNotInstalled("a node does not run on Windows; use WSL 2 or a container")
 
@@ -65,10 +62,7 @@ def server_version(python: Path) -> str:
 
 
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
-    """Return the environment variables for the server's commands. Raises ConfigError.
-
-    The inherited variables and NODE["SETTINGS"] can replace the log level, but not the values that follow them.
-    """
+    """Return the environment variables for the server's commands. Raises ConfigError."""
     hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
@@ -106,10 +100,7 @@ def local_url(node: NodeOptions, port: int) -> str:
 
 
 def published_host(node: NodeOptions) -> str:
-    """Return the host that other processes connect to.
-
-    For a server that listens on every interface, it is the machine's own address.
-    """
+    """Return the host that other processes connect to."""
     if node.host not in _WILDCARD_ADDRESSES:
         return node.host
     name = socket.gethostname()
@@ -138,13 +129,11 @@ def _python(node: NodeOptions) -> str:
     if node.python is None:
         return sys.executable
     server_version(node.python)  # called only to raise if the server is missing
-    # The directory `bin` is a link, which `orbit_install` switches to each new installation. It is resolved here, so
-    # that a running server keeps importing from its own installation after such a switch.
+    # `orbit_install` switches the link `bin`. Resolve it, so that a running server keeps its own installation.
     return str(node.python.parent.resolve() / node.python.name)
 
 
 def _python_environment(node: NodeOptions) -> dict[str, str]:
-    """Return the variables that the server inherits. With its own Python, it gets none of the project's paths."""
     if node.python:
         return isolated_environment()
     return inherited_environment() | _import_path()

@@ -1,6 +1,4 @@
-"""Installs or upgrades Orbit's server in a virtual environment of its own, for `manage.py orbit_install`.
-
-The option `NODE["PYTHON"]` is the path of that environment's Python.
+"""Installs or upgrades the server in the virtual environment of `NODE["PYTHON"]`, for `manage.py orbit_install`.
 
 Each installation is a complete environment in a subdirectory, because pip cannot undo a failed upgrade and a running
 server still imports from its files. Replacing one link activates it:
@@ -43,7 +41,7 @@ def install_server(python: Path, requirement: str) -> None:
             _build(build, requirement)
             _activate(build, current)
         finally:
-            if current.resolve() != build:  # The new build was not activated.
+            if current.resolve() != build:
                 shutil.rmtree(build, ignore_errors=True)
         for unused in set(folder.glob("build-*")) - {build, previous}:
             shutil.rmtree(unused)
@@ -99,7 +97,6 @@ def _activate(build: Path, current: Path) -> None:
 
 
 def _run(command: list[str], action: str) -> None:
-    """Run a command. If it fails, raise a ConfigError that names the `action`."""
     with subprocess.Popen(command, env=installer_environment(), start_new_session=True) as process:  # noqa: S603
         try:
             process.wait()

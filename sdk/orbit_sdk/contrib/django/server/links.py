@@ -1,14 +1,7 @@
-"""Finds the address at which the project's operators open Orbit's admin site, for links in mail and logs.
+"""Finds the address at which operators open Orbit's admin site, for links in mail and logs.
 
-Call these functions in the main thread, because Django sets the script prefix only there.
-
-The site can be reached in two ways:
-
-- A project can *mount* it by including Orbit's URLs in its URLconf. The project then passes requests on to the server,
-  with a header that identifies the user. It signs that header with a *login key*, which the server uses to verify it.
-- A reverse *proxy* can lead to the server itself.
-
-`node` is the parsed option NODE, with which a project runs its own Orbit server. It is None without that option.
+It is that of a mount, or of a reverse proxy in front of the server. Call these functions in the main thread, because
+Django sets the script prefix only there.
 """
 
 import os
@@ -32,10 +25,10 @@ _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]
 
 
 def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
-    """Return what precedes `/admin/` in links for the backend with these OPTIONS. Raises ConfigError.
+    """Return what precedes `/admin/` in links. Raises ConfigError.
 
-    If the site is mounted but the project's host is not known, the result is a path without a host. It is empty if
-    neither a mount nor a proxy serves the site.
+    It is only a path if the site is mounted but the project's host is not known, and empty if neither a mount nor a
+    proxy serves the site.
     """
     configured_url = given_site_url(options)
     if configured_url:
@@ -46,9 +39,9 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
     can_vouch_for_users = node or options.get("LOGIN_KEY")
     mount_path = mounted_path(alias) if can_vouch_for_users else None
     origin = _project_origin()
-    if mount_path is None:  # There is no usable mount. If there is no proxy either, the result is empty.
+    if mount_path is None:
         return proxy_url
-    if proxy_url and not origin:  # The mount would give only a path, so the proxy's complete URL is better.
+    if proxy_url and not origin:  # The mount would give only a path.
         return proxy_url
     return origin + _in_served_language(mount_path).rstrip("/")
 
@@ -64,17 +57,16 @@ def given_site_url(options: Mapping[str, Any]) -> str:
 def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
     """Return what the project must set so that its operators can follow the links, or an empty string."""
     site, node = site_url(options, alias), node_options(options)
-    if site.startswith("/"):  # The site is mounted, but the project's host is not known.
+    if site.startswith("/"):
         place = 'NODE["SETTINGS"]' if node else "the environment"
         return f"For complete links, set ORBIT_SITE_URL in {place} to the address of {site}/ in your project."
-    # The project runs its own server, but neither a mount nor a proxy leads to the site.
     has_no_address = node is not None and not site
     if has_no_address and not has_project_login():  # A mount would not help, because the project has no users.
         return (
             'Set ORBIT_SITE_URL in NODE["SETTINGS"] to the address at which operators reach the server. They log in '
             "with a user from `manage.py orbit_server createsuperuser`."
         )
-    if has_no_address:  # The project has users, who could log in through a mount. "The node" is the server.
+    if has_no_address:
         return (
             "The node does not know your project's users. For links that accept their login, add "
             'path("orbit/", include("orbit_sdk.contrib.django.urls")) to urlpatterns.'
@@ -100,8 +92,7 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
 def _project_origin() -> str:
     """Guess the project's public origin from its settings. Return an empty string if they name none.
 
-    The candidates are CSRF_TRUSTED_ORIGINS and ALLOWED_HOSTS. A trusted origin that is not also an allowed host is the
-    last resort, because it may belong to a separate front end.
+    A trusted origin that is not also an allowed host is the last resort, because it may belong to a separate front end.
     """
     if settings.DEBUG:  # The settings may name the hosts of production.
         return _RUNSERVER_ORIGIN

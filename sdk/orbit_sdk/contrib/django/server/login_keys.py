@@ -1,8 +1,6 @@
-"""Finds the keys with which a project signs its users' requests to the admin site.
+"""Finds a project's login keys.
 
-The server knows the same keys, and so accepts the project's users without a login of its own. A key comes from the
-option LOGIN_KEY, or is derived from a secret that the project shares with a server that it runs itself: the production
-server of NODE, or the development server. `Secret` is a string whose `repr` hides its value.
+A key is the option LOGIN_KEY, or is derived from a secret that the project shares with a server of its own.
 """
 
 import hmac
@@ -22,7 +20,7 @@ from orbit_sdk.shared.logins import KEY, KEY_RULE
 
 
 def login_keys(options: Mapping[str, Any]) -> list[str]:
-    """Return the keys of the backend with these OPTIONS. Raises ConfigError if it has none."""
+    """Return the backend's keys. Raises ConfigError if it has none."""
     node, keys = node_options(options), configured_keys(options)
     if node is not None:
         keys += node_keys(node)
@@ -46,7 +44,6 @@ def configured_keys(options: Mapping[str, Any]) -> list[str]:
 
 
 def node_keys(node: NodeOptions) -> list[str]:
-    """Derive a login key from each of NODE's secret keys."""
     return [_derive(key, node.application) for key in node.secret_keys]
 
 

@@ -1,9 +1,4 @@
-"""Defines the tables that record which servers and databases belong to this deployment of the project.
-
-In names, "node" means a server that the project runs with the option NODE. The project refuses a database that
-is not the recorded one, or is a copy or a restored backup. An operator can *confirm* a refused database with
-`orbit_confirm_database`, so that the project uses it.
-"""
+"""Defines the tables that record which servers and databases belong to this deployment of the project."""
 
 from datetime import datetime
 
@@ -13,8 +8,7 @@ from django.db import models
 class NodeAddress(models.Model):
     """A running server. Its `manage.py orbit` process refreshes the row, and deletes it when it stops.
 
-    Where it can, the process shows that it is alive by touching a file instead (see `discovery.py`). It then sets
-    `seen_at` to a time in the future, so that the row is seldom written.
+    `seen_at` is in the future if a file serves as the heartbeat instead (see `discovery.py`).
     """
 
     namespace: models.Field[str, str] = models.CharField(max_length=129, help_text="application/namespace")

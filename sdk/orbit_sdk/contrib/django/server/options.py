@@ -1,7 +1,6 @@
 """Reads and validates `OPTIONS["NODE"]`, and derives the server's secrets from the project's secret key.
 
-NODE is an option of a backend in TASKS. It gives the project an Orbit server (a *node*) of its own, usually run by
-`manage.py orbit`. Each process derives its token from the secret key, so no credential has to be distributed.
+Each process derives its own token, so no credential has to be distributed.
 """
 
 import hmac
@@ -44,8 +43,7 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 class NodeOptions:
     """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the servers run separately.
 
-    `database_url` and `url` are empty if they are not set. With neither, Orbit's database is *derived*: it lies beside
-    the project's own. `host` and `port` come from NODE["BIND"], and `server_settings` from NODE["SETTINGS"].
+    Both are empty if they are not set. `host` and `port` come from NODE["BIND"].
     """
 
     database_url: str = field(repr=False)
@@ -66,12 +64,10 @@ class NodeOptions:
 
     @property
     def is_derived(self) -> bool:
-        """Whether Orbit's database is derived from the project's."""
         return not self.database_url and not self.url
 
     @property
     def is_embedded(self) -> bool:
-        """Whether `manage.py orbit` runs a server."""
         return self.is_derived or bool(self.database_url)
 
     @property
@@ -99,7 +95,6 @@ class NodeOptions:
         return bool(self.url) and not is_loopback(urlsplit(self.url).hostname or "")
 
     def credentials(self, url: str) -> Credentials:
-        """Return the credentials for the server at `url`, with the token of the current secret key."""
         # Any address other than NODE["URL"] is a server's internal one. Requests to it bypass HTTP_PROXY, so that the
         # proxy does not receive the token.
         return Credentials(url=url, token=self.tokens[0], policy=self.policy, use_proxy=url == self.url)
@@ -107,7 +102,7 @@ class NodeOptions:
 
 def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     """Read NODE from a backend's OPTIONS, or return None if it is not set. Raises ConfigError, without secrets."""
-    hide_secrets(options)  # This replaces the secrets in `options` with strings that error reports do not show.
+    hide_secrets(options)  # changes `options` in place
     node = options.get("NODE")
     if node is None:
         return None
@@ -119,8 +114,8 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     conflicting = [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]
     if conflicting:
         raise ConfigError(f"NODE cannot be combined with {' or '.join(conflicting)} in OPTIONS")
-    # DATABASE_URL, or else URL, decides which database is used. An empty value usually comes from a missing environment
-    # variable. Treating it as unset would silently select another database.
+    # An empty value usually comes from a missing environment variable. Treating it as unset would silently select
+    # another database.
     deciding_key = next((key for key in ("DATABASE_URL", "URL") if key in node), None)
     if deciding_key and not _text(node, deciding_key):
         raise ConfigError(
@@ -177,7 +172,6 @@ def _is_weak(key: bytes) -> bool:
 
 
 def _secret_keys(own_key: str) -> tuple[bytes, ...]:
-    """Return NODE["SECRET_KEY"] if it is set, or else Django's SECRET_KEY and those fallbacks that are not weak."""
     if own_key:
         return (own_key.encode(),)
     fallbacks = [force_bytes(key) for key in settings.SECRET_KEY_FALLBACKS]
@@ -185,7 +179,6 @@ def _secret_keys(own_key: str) -> tuple[bytes, ...]:
 
 
 def _text(node: Mapping[str, Any], key: str) -> str:
-    """Return a string from NODE without surrounding spaces. It is empty if the key is missing."""
     value = node.get(key)
     if value is not None and (not isinstance(value, str) or "\0" in value):
         raise ConfigError(f'NODE["{key}"] must be a string without NUL characters')
@@ -220,7 +213,6 @@ def _python(given: object) -> Path | None:
 
 
 def _bind(text: str) -> tuple[str, int]:
-    """Split NODE["BIND"] into a host and a port."""
     match = _BIND.fullmatch(text)
     if match is None or int(match["port"]) > 65_535:
         raise ConfigError(f'NODE["BIND"] must be a host and a port, such as 0.0.0.0:8470, not {text!r}')
@@ -228,7 +220,6 @@ def _bind(text: str) -> tuple[str, int]:
 
 
 def _url(text: str) -> str:
-    """Validate and normalize NODE["URL"], which may be empty."""
     try:
         # `Credentials` is built only because it validates and normalizes the URL.
         return Credentials(url=text, token="unused").url if text else ""  # noqa: S106
@@ -251,7 +242,6 @@ def _policy(options: Mapping[str, Any]) -> Policy:
 
 
 def _implied_settings(options: Mapping[str, Any]) -> dict[str, str]:
-    """Return the server's settings that follow from the backend's other OPTIONS."""
     return {"ORBIT_DATABASE_NOTIFY": "0"} if options.get("NOTIFY") is False else {}
 
 

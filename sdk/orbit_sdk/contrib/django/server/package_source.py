@@ -1,8 +1,7 @@
 """Finds the server package in the place that the SDK was installed from.
 
-Installers record that place in `direct_url.json` (PEP 610). They record nothing for a package index. Until Orbit is
-published, a package named `orbit-server` on an index is somebody else's code. So a requirement includes a URL, unless
-`is_published()` says that this release of Orbit is on an index.
+Installers record that place in `direct_url.json` (PEP 610), unless it is a package index. Until Orbit is published,
+`orbit-server` on an index is somebody else's code, so a requirement must include a URL.
 """
 
 import hashlib
@@ -31,7 +30,7 @@ class ServerSource:
     """A location that pip can install the server from. `url` has no password or token, and is empty for the index."""
 
     url: str
-    checkout: Path | None = None  # the folder, if the source is a local checkout of Orbit
+    checkout: Path | None = None  # if the source is a local checkout of Orbit
 
     def requirement(self, extra: str = "") -> str:
         return f"orbit-server{extra} @ {self.url}" if self.url else f"orbit-server{extra}=={VERSION}"

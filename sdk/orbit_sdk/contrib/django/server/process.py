@@ -3,16 +3,14 @@
 The child's standard input is a socket, the *channel*, over which the two processes exchange lines:
 
 1. This process sends the setup, as JSON.
-2. The child reports its migrations, any *obstacles* (its own reasons not to serve), and the ID of its database.
+2. The child reports its migrations, any obstacles, and the ID of its database.
 3. This process checks that database, and admits the child with an empty line.
 4. The child reports `ready`, and serves until the channel is shut down or this process dies.
 
 The child also sends `alive` as a heartbeat, and is killed if it falls silent.
 
-This process owns the listening socket. The server therefore keeps its port across restarts, no other program can take
-the port meanwhile, and requests that arrive during a restart wait for the new child.
-
-Names and messages in this file call the server a *node*.
+This process owns the listening socket, so the server keeps its port across restarts, and requests that arrive meanwhile
+wait for the new child.
 """
 
 import errno
@@ -54,15 +52,12 @@ class _NodeHangs(Exception):
 
 
 class NodeProcess:
-    """A supervised server. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
+    """A supervised server. Entering the `with` block waits until it is ready, or raises NodeDidNotStart.
 
-    `server` is the command that runs it, and `setup` is sent to each child as JSON. The child writes to `log`, by
-    default this process's standard error. The callbacks run in other threads:
+    The child writes to `log`, by default this process's standard error. The callbacks run in other threads:
 
-    - `admit` is called before a child serves, and raises ConfigError to refuse it. It gets the id of the child's
-      database, whether that is a copy, whether it lacks the newest task that the outbox has sent (as a restored backup
-      would), and the child's obstacles.
-    - `report` gets messages for the user about the progress of migrations.
+    - `admit` gets the arguments of `DatabaseGuard.admit` before a child serves, and raises ConfigError to refuse it.
+    - `report` gets messages about the progress of migrations.
     - `on_login_refused` gets the message of a database that keeps refusing a server that has been ready.
     - `on_output` gets each line of standard error, in place of `log`.
     """
@@ -103,7 +98,7 @@ class NodeProcess:
         self._channel_lock = threading.Lock()
         self._has_been_ready = False  # whether any child has become ready; `_ready` concerns only the current one
         self._is_login_refused = False
-        self._outcome = ""  # how the last child ended
+        self._outcome = ""
         # Only this thread touches the child, so a signal in the main thread cannot leave one unaccounted for.
         self._thread = threading.Thread(target=self._supervise, name="orbit-node", daemon=True)
 
@@ -123,9 +118,8 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # `awaits_reports` means that tasks are still running although the worker has stopped. They end with this
-        # program, and `process_exit` then reports that to the server. So the server must keep running for now, and
-        # `process_exit` stops it afterwards.
+        # Tasks are still running although the worker has stopped. `process_exit` must report their end to the server,
+        # and stops it afterwards.
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
@@ -191,7 +185,6 @@ class NodeProcess:
         return self._describe_exit(status)
 
     def _describe_exit(self, status: int) -> str:
-        """Describe a child's exit status. If no child has become ready, include its output, which says why."""
         if status > 0 and self._early_output and not self._has_been_ready:
             return f"exited with status {status}: " + "\n".join(self._early_output)
         if status < 0:
@@ -199,7 +192,6 @@ class NodeProcess:
         return f"exited with status {status}; see its error above"
 
     def _pass_output(self, child: subprocess.Popen[bytes]) -> None:
-        """Give each line of the child's standard error to `on_output`, until the child closes it."""
         if child.stderr is None or self._on_output is None:
             return
         with child.stderr:
@@ -255,12 +247,11 @@ class NodeProcess:
                 return
             *lines, partial_line = (partial_line + received.decode()).split("\n")
             silent_seconds = 0.0
-            if "alive" in lines:  # Heartbeats have begun, so a much shorter silence now means that the child hangs.
+            if "alive" in lines:
                 silent_seconds_max = SILENT_SECONDS_MAX
             yield from lines
 
     def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:
-        """Ask the child to stop, kill it if that takes too long, and return its exit status."""
         # A child that is still starting may be in a long migration, which it finishes first.
         seconds_max = STOP_SECONDS_MAX if self.is_ready else None
         self._ready.clear()

@@ -1,10 +1,4 @@
-"""Runs the production server that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs.
-
-`production_node` prepares Orbit's database, starts the server as a child process, and lists its address for the
-project's other processes. If NODE only gives the URL of servers that run separately, there is nothing to start.
-
-In names, "node" means a server, and the variable `node` is the parsed NODE option.
-"""
+"""Runs the embedded server that `OPTIONS["NODE"]` describes, and lists its address for the project's processes."""
 
 import json
 import logging
@@ -39,13 +33,12 @@ def production_node(
     on_failure: Callable[[], None] = lambda: None,
     on_output: Callable[[str], None] | None = None,
 ) -> Iterator[None]:
-    """Run the backend's server for the duration of the block, if NODE asks for one. Raises ConfigError.
+    """Run the backend's server during the block, if NODE asks for one and `starts` is true. Raises ConfigError.
 
-    The server is ready when the block begins. This process and its children then connect to it. If its database keeps
-    refusing its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
+    The server is ready when the block begins, and this process and its children use it. If its database keeps refusing
+    its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
 
-    Without `starts`, no server is run. `is_burst` tells the server that the command runs with `--burst`. `report`
-    receives messages for the operator, and `on_output` the server's log.
+    `report` receives messages for the operator, and `on_output` the server's log.
     """
     node = node_to_start(alias) if starts else None
     if node is None:
@@ -54,10 +47,9 @@ def production_node(
     installed.require_platform()
     server = installed.server_command(node)
     discovery.require_table()  # the project's table of server addresses
-    if node.is_derived:  # Orbit's database lies beside the project's own.
+    if node.is_derived:
         create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
-    # The guard refuses a server whose database is a copy, a restored backup, or not the one that the project uses.
     guard = DatabaseGuard(alias, node.name, stop=request_stop)
     with _reporting_refusal(guard), _stopping_without_login(node, on_failure) as stop, ExitStack() as stack:
         stack.enter_context(exit_on_stop_signal())
@@ -78,11 +70,8 @@ def production_node(
                 on_output=on_output,
             )
         )
-        # An operator can let the guard accept a copied database once, with `manage.py orbit_confirm_database`. The
-        # server is now ready, so such a confirmation is used up.
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
-        # List the server for the project's other processes, for as long as it is ready and has the project's database.
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
         own_site = f"{node.url or url}/admin/ (log in with a user from `manage.py orbit_server createsuperuser`)"
@@ -92,15 +81,14 @@ def production_node(
 
 
 def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool) -> dict[str, object]:
-    """Return the server's startup configuration: the tenant to create, the project's keys, and what to check."""
     tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
     return {
         "tenant": {**tenant, "tokens": node.tokens},
         "login_keys": node_keys(node),
         "site_url": site,
         "old_keys": node.old_server_secret_keys,  # derived from the project's SECRET_KEY_FALLBACKS
-        "last_sent": guard.last_sent(),  # a task that the server must know, unless it runs on a restored backup
-        "outbox": guard.outbox(),  # lets the server refuse a namespace that belongs to another outbox
+        "last_sent": guard.last_sent(),
+        "outbox": guard.outbox(),
         "burst": is_burst,
     }
 
@@ -152,10 +140,7 @@ def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -
 
 @contextmanager
 def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
-    """Raise the guard's refusal after the block, if there is one.
-
-    The guard stops the worker gracefully, so the block ends without an error. The command must still fail.
-    """
+    """Fail the command after a refusal. The guard stops the worker gracefully, so the block itself raises nothing."""
     try:
         yield
     finally:

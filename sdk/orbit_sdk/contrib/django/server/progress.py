@@ -12,13 +12,12 @@ class MigrationProgress:
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
         self._unreported = ""  # the message about the current migration, until it has been reported
-        self._quiet_until = 0.0  # the earliest time for the next such message, by the monotonic clock
+        self._quiet_until = 0.0  # by the monotonic clock
 
     def follow(self, line: str) -> None:
         """Take one line from the server, and report the current migration if that is due.
 
-        The server also writes a heartbeat line at regular intervals, and the caller must pass those lines too. They
-        trigger the report of a long migration that began too soon after the last report.
+        Pass heartbeat lines too: they trigger the report of a long migration that began too soon after the last report.
         """
         match line.split():
             case ["migrating", number, total, name]:

@@ -1,7 +1,4 @@
-"""Finds the credentials for a Django project's Orbit server in the project's settings.
-
-`Credentials.from_env()` and `manage.py orbit_cli` use them.
-"""
+"""Finds credentials in a Django project's settings, for `Credentials.from_env()` and `manage.py orbit_cli`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -26,13 +23,12 @@ def main_credentials() -> Credentials | None:
 
 
 def project_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Return the credentials of the backend with these OPTIONS. Raises ConfigError.
+    """Return the backend's credentials. Raises ConfigError.
 
     It makes no query or request, so it works during an import and in a coroutine.
     """
     node = node_options(options)
     if node is None:
-        return find_credentials(options)  # from OPTIONS, the environment or the development server
-    # With NODE, `find_credentials` would query the database for a running server. `configured_credentials` makes no
-    # query, so its URL is only a guess. A client asks `nodes` for the running servers later.
+        return find_credentials(options)
+    # Without a query, the URL is only a guess. A client asks `nodes` for the running servers later.
     return DiscoveredCredentials(**vars(configured_credentials(node)), nodes=ProjectNodes(node))

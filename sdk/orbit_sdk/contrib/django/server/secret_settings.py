@@ -1,8 +1,7 @@
 """Hides the secrets in `OPTIONS["NODE"]` from Django's error mail and debug page.
 
-Django hides a setting by its name, and no rule of its own matches `DATABASE_URL`. The values are therefore replaced
-with equal strings that have another `repr`, which works whichever exception reporter filter a project has.
-`Secret` is the class of those strings.
+Django hides a setting by its name, and no rule of its own matches `DATABASE_URL`. Each value is therefore replaced with
+a `Secret`, an equal string with another `repr`, which works with any exception reporter filter.
 """
 
 import os
@@ -82,6 +81,5 @@ def _is_secret(name: str, value: str) -> bool:
 
 
 def _contains(value: object, secrets: list[Secret]) -> bool:
-    """Return whether the value is a string that contains one of the secrets."""
     # `isinstance` would evaluate a lazy setting.
     return type(value) is str and any(secret in value for secret in secrets)

@@ -1,1 +1,11 @@
-"""Runs Django tasks. `serving.py` assembles the worker, and `execution.py` runs one attempt."""
+"""Runs Django tasks. `serving.py` assembles the worker, and `execution.py` runs one attempt.
+
+- A *job* runs in its own thread until `manage.py orbit` stops. If the worker has a supervisor, most jobs run there.
+- An `App` is the SDK's own registry of tasks, not a Django app. A *library* is another source of tasks, such as Celery.
+- A *follower* is the `on_failure` or `on_settled` task of another task, whose ending is its *cause*.
+- A *refusal* is an outbox entry or command that Orbit has refused.
+- A *burst* is a run with `--burst`, which exits once no work is left.
+
+As arguments, `alias` names a backend in TASKS, and `row` is a task as Orbit's API returns it. `ctx` is the worker's
+context of an attempt, and `context` the one that a Django task receives.
+"""

@@ -1,11 +1,8 @@
 """Mails the project's ADMINS about unknown outcomes, dead letters (tasks that failed for good) and refusals.
 
-The server decides when an alert is due, but only the project can send mail. So a worker *claims* the due alerts, mails
-each in a thread, and confirms it to the server. The server gives an alert to one worker, and offers it again unless it
-is confirmed.
-
-A *refusal* is an outbox entry or command that Orbit has refused. The server keeps no list of those, so the worker finds
-them in the project's database and supplies the text of that alert.
+The server decides when an alert is due, but only the project can send mail. It gives each alert to the one worker that
+*claims* it, and offers it again unless that worker confirms it. The server keeps no list of refusals, so the worker
+supplies the text of that alert.
 """
 
 import logging
@@ -47,18 +44,14 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """Claims due alerts from the server, mails them and confirms them.
-
-    `options` are the OPTIONS of the backend `alias`. Each thread needs its own instance.
-    """
+    """Claims due alerts from the server, mails them and confirms them. Each thread needs its own instance."""
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
-        # `site_url` is what precedes `/admin/` in links. It is only a path if the project's host is not known.
         self.site_url = links.site_url(options, alias) or client.credentials.url
         self._client = client
-        self._has_given_url = bool(links.given_site_url(options))  # whether the project sets ORBIT_SITE_URL
+        self._has_given_url = bool(links.given_site_url(options))
         self._outbox_url = links.outbox_url(options, alias)
-        self._link_advice = links.advice_for_links(options, alias)  # the settings that links still need, if any
+        self._link_advice = links.advice_for_links(options, alias)
         self._destination = destination_of(alias)
         self._senders: list[_Sender] = []
 
@@ -92,7 +85,6 @@ class AdminMail:
         else:
             advice = "Fix the cause, then resend the tasks:"
             link = f"{self._outbox_url}?state__exact=REFUSED" if self._outbox_url else self._retry_command()
-        # The server cannot see the outbox, so the request includes the time of the latest refusal.
         for alert in self._claim({"kind": "REFUSALS", "latest_at": refusals.latest_at.isoformat()}):
             self._send(replace(alert, text=refusals.text), advice, link)
 
@@ -101,29 +93,20 @@ class AdminMail:
         return f"manage.py orbit_outbox_relay --once --retry-refused{backend}"
 
     def _claim(self, request: dict[str, str]) -> tuple[_Alert, ...]:
-        """Ask the server for due alerts."""
         self._confirm_sent()
         if not settings.ADMINS or len(self._senders) >= SENDERS_MAX:
             return ()
         return self._client.call(post("/v1/alerts:claim", request, _read_alerts))
 
     def _link_of(self, alert: _Alert) -> str:
-        """Return the URL of the alert's page on the admin site.
-
-        The server's link is complete if the server has an ORBIT_SITE_URL, and is otherwise only a path. The project's
-        address is used for a path, and also if the project sets ORBIT_SITE_URL itself.
-        """
+        """Return the URL of the alert's page. The server's link is only a path unless it has an ORBIT_SITE_URL."""
         if self._has_given_url or alert.link.startswith("/"):
             return f"{self.site_url}/admin/{alert.link.rpartition('/admin/')[2]}"
         return alert.link
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
-        """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check.
-
-        `advice` tells the reader what to do, and is followed by `link`.
-        """
-        # `link` can also be a command, or a complete URL from the server. Advice about the project's settings for links
-        # would not apply to those.
+        """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check."""
+        # Advice about the project's settings does not apply to a command, or to the server's own URL.
         is_own_link = link.startswith(("/", self.site_url))
         link_advice = self._link_advice if is_own_link else ""
         paragraphs = (f"{alert.subject}.", alert.text, link_advice, f"{advice}\n{link}\n")
@@ -134,7 +117,6 @@ class AdminMail:
         self._confirm_sent()
 
     def _confirm_sent(self) -> None:
-        """Forget the senders that have ended, and confirm the alerts that they have sent."""
         ended = [sender for sender in self._senders if not sender.is_alive()]
         for sender in ended:
             if sender.has_sent:

@@ -1,4 +1,4 @@
-"""Sends a project's outbox for `manage.py orbit --burst`, which runs the tasks that are due and then exits."""
+"""Sends a project's outbox for `manage.py orbit --burst`."""
 
 import time
 from collections.abc import Callable
@@ -19,17 +19,16 @@ from orbit_sdk.shared.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 SEND_SECONDS = 2.0  # After this time, a call of `send` begins no further round.
-# A relay postpones an entry that it cannot send yet. `send` waits for the entries that become due within this time. If
-# some are still unsent this long after the last one was due, it gives up.
+# `send` waits for the postponed entries that become due within this time. If some are still unsent this long after the
+# last one was due, it gives up.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
 class BurstOutbox:
-    """Sends the outbox, and decides whether `manage.py orbit --burst` must still wait for it.
+    """Sends the outbox, and decides whether the command must still wait for it.
 
-    The command should not exit while the outbox has work, but must not wait forever for an entry that Orbit keeps
-    turning away. A relay postpones such an entry, for example if its queue is full. The tasks that run meanwhile may
-    make room, so each postponed entry gets one more try after the last task has ended.
+    It must not wait forever for an entry that Orbit keeps turning away, for example because its queue is full. The
+    tasks that run meanwhile may make room, so each postponed entry gets one more try after the last task has ended.
 
     Cancels, signals and changes of schedules must all be delivered, unless they wait for an entry that stays unsent.
     """
@@ -50,12 +49,10 @@ class BurstOutbox:
     def send(self, has_tasks: bool) -> bool:
         """Send what is due, and return whether anything was sent or still has a try to come.
 
-        The worker's `Burst` calls this repeatedly. `has_tasks` says that tasks remain to be run. Raises OrbitError if
-        something stays unsent for too long.
+        `has_tasks` says that tasks remain to be run. Raises OrbitError if something stays unsent for too long.
         """
         made_progress = False
         ends_at = time.monotonic() + SEND_SECONDS
-        # `catch_up` does one round of the relay, and returns whether that sent or pruned anything.
         while time.monotonic() < ends_at and self._relay.catch_up():
             made_progress = True
         if made_progress or has_tasks:
@@ -82,8 +79,8 @@ class BurstOutbox:
 
 
 def with_database[T](function: Callable[..., T], *args: object) -> T:
-    """Call a function that uses the project's database. Raises OrbitError if that database fails."""
-    guard_connections()  # This lets `own_statements` limit the time of each statement in its block.
+    """Call a function with a time limit on its SQL statements. Raises OrbitError if the project's database fails."""
+    guard_connections()
     try:
         with own_statements():
             return function(*args)

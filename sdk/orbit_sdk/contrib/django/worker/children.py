@@ -27,7 +27,7 @@ def _submission(
     submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)
     call = Call(converted.args, converted.kwargs, task.priority)
     submission = submissions.submission_of(task, call, publisher.policy)
-    publisher.create_missing_queues()  # From now on, the publisher creates a child's queue if that does not exist.
+    publisher.create_missing_queues()
     return submission if task.priority else replace(submission, priority=None)
 
 
@@ -35,8 +35,7 @@ def _within_tenant(task: DjangoTask, child: SubmitTask, parent_tags: Sequence[st
     return tenants.scope_of_child(task.get_backend().options, parent_tags).submission(child)
 
 
-# The worker calls these generic functions to submit a child and to convert its stored result. Importing this module
-# adds their implementations for Django tasks.
+# Importing this module adds Django tasks to the worker's generic functions.
 submission_of_child.register(compat.Task, _submission)
 within_tenant.register(compat.Task, _within_tenant)
 result_of_child.register(compat.Task, lambda task, result: types_of(task).result(result))

@@ -1,6 +1,6 @@
 """Ends a service whose settings no longer lead to a usable database, so that it is restarted with fresh ones.
 
-The *service* is the command `manage.py orbit` or `manage.py orbit_outbox_relay`. It ends when a job raises JobFailed.
+The *service* is `manage.py orbit` or `manage.py orbit_outbox_relay`.
 """
 
 import threading
@@ -30,10 +30,10 @@ class _Problem(NamedTuple):
 
 
 class DatabaseWatch:
-    """A background job that tries a new connection to the outbox's database after any thread had trouble with it.
+    """A job that tries a new connection to the outbox's database after any thread had trouble with it.
 
-    With `is_routine`, it also tries one every ROUTINE_SECONDS. The job may run in a supervisor process, which does not
-    learn of the failed connections of its worker processes.
+    With `is_routine`, it also tries one every ROUTINE_SECONDS, because a supervisor does not learn of the failed
+    connections of its worker processes.
     """
 
     def __init__(self, using: str | None = None, *, is_routine: bool = False) -> None:
@@ -45,16 +45,14 @@ class DatabaseWatch:
         """Watch the database until `stopping` is set. Raises JobFailed if it stays unusable."""
         while not stopping.wait(PAUSE_SECONDS):
             is_due = self._is_routine and time.monotonic() - self._worked_at >= ROUTINE_SECONDS
-            # `last_failure` is the monotonic time at which any thread last failed to connect, or found its connection
-            # useless.
             if is_due or last_failure(self._alias) >= self._worked_at:
                 self._await_recovery(stopping)
                 self._worked_at = time.monotonic()
 
     def _await_recovery(self, stopping: threading.Event) -> None:
         """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
-        # Outages and refused logins have different limits, so each limit (`seconds_max`) maps to its own start time.
-        # With a single start time, one refused login late in an outage would at once exceed the limit for logins.
+        # Each limit has its own start time. Otherwise, one refused login late in an outage would at once exceed the
+        # limit for logins.
         began_at_by_limit: dict[float, float] = {}
         while True:
             problem = self._find_problem()
@@ -69,19 +67,19 @@ class DatabaseWatch:
     def _find_problem(self) -> _Problem | None:
         """Try a new connection. Return None if it works, or if a restart would not help."""
         connection = connections[self._alias]  # Only this thread uses the object.
-        # A guard enforces time limits on a connection. Backends that need none, such as SQLite, are not watched.
+        # Backends that need no time limits, such as SQLite, are not watched.
         if guard_of(connection) is None:
             return None
         # Connect without the pool, which hides the reason of a failure, and may just be exhausted.
         options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
         connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
         try:
-            with own_statements(), closing(connection):  # `own_statements` limits the time of each statement.
+            with own_statements(), closing(connection):
                 connection.ensure_connection()
                 with connection.wrap_database_errors:
                     is_read_only = drivers.is_read_only(connection.connection, connection.vendor)
         except DatabaseError as error:
-            # The database is at its limit of connections. A restart would only give up those that the service has.
+            # A restart would only give up the connections that the service has.
             if drivers.has_no_free_connection(error):
                 return None
             seconds_max = REFUSED_LOGIN_SECONDS_MAX if refuses_login(error) else OUTAGE_SECONDS_MAX

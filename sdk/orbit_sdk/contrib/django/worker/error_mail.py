@@ -37,7 +37,6 @@ def without_error_mail(backend: BaseTaskBackend, result: OrbitTaskResult) -> Abs
 
 @contextmanager
 def _muted(*, is_final: bool) -> Iterator[None]:
-    """Mute mail handlers in this context: only Django's default one for a final failure, or else all inherited ones."""
     candidates = _default_handlers() if is_final else _inherited_handlers()
     handlers = tuple(handler for handler in candidates if isinstance(handler, AdminEmailHandler))
     for handler in handlers:
@@ -62,7 +61,6 @@ def _default_handlers() -> list[logging.Handler]:
 
 
 def _inherited_handlers() -> Iterator[logging.Handler]:
-    """Yield the handlers of the ancestors of the tasks' loggers."""
     for name in _LOGGERS:
         logger = logging.getLogger(name)
         while logger.parent is not None:
@@ -72,10 +70,7 @@ def _inherited_handlers() -> Iterator[logging.Handler]:
 
 @dataclass(frozen=True)
 class _MayMail:
-    """A handler's logging filter, which drops the tasks' records while the handler is muted.
-
-    It drops none if the project has put a mail handler on the logger of tasks itself.
-    """
+    """A handler's logging filter, which drops the tasks' records while the handler is muted."""
 
     handler: logging.Handler
 

@@ -1,16 +1,8 @@
-"""Runs one attempt of a Django task in a worker, and sends Django's signals for it.
+"""Runs one attempt of a Django task, in a worker or for the ImmediateBackend, and sends Django's signals for it.
 
-`register_task` turns a task into a worker's handler. For each attempt, the handler builds the RUNNING result and calls
-`run_attempt`, which the ImmediateBackend uses too. That function sends `task_started`, calls the task inside its
-middleware, records the outcome in the result, and sends `task_finished`.
-
-The worker reports the outcome to Orbit independently of the result. The result is only for the signal's receivers, so
-it predicts what Orbit will store. It is SUCCESSFUL or FAILED, and `metadata["will_retry"]` says whether another attempt
-follows a failed one. It stays RUNNING if the attempt does not decide the task, because it raised `Unknown` or the
-worker lost its lease. `task_finished` is not sent for an attempt that ends because the task waits.
-
-`ctx` is always the worker's context of the attempt, and `context` the one that a Django task receives.
-`AttemptState(ctx)` gives access to the parts of `ctx` that are not public.
+The worker reports the outcome to Orbit independently of the `TaskResult`. The result is only for the signals'
+receivers, so it predicts what Orbit will store: SUCCESSFUL, or FAILED with `metadata["will_retry"]`. It stays RUNNING
+if the attempt does not decide the task, because it raised `Unknown` or the worker lost its lease.
 """
 
 import asyncio
@@ -73,19 +65,18 @@ from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 
 _log = logging.getLogger("orbit_sdk.tasks")
-# Two values of `ctx.cancel_reason`, which says why the attempt was asked to stop, and is None otherwise.
+# Values of `ctx.cancel_reason`.
 _LEASE_LOST = "LEASE_LOST"
 _TIMED_OUT = "ATTEMPT_TIMEOUT"
 _TIMEOUT_POLL_SECONDS = 0.1
-# A task that stops because it was canceled or has passed its deadline is not retried. This maps those two values of
-# `ctx.cancel_reason` to the task's final state and the class of its error.
+# The final state and error of a task that stops with one of these values of `ctx.cancel_reason`. It is not retried.
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
 
 def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
     """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
     path, options = task.module_path, options_of(task, task_backends[alias])
-    load = partial(_load_handler, path, alias)  # gets the handler in a process that has not imported the task
+    load = partial(_load_handler, path, alias)
     handler = handler_for(task, alias)
     middleware = _middleware_of(task_backends[alias])
     enter_attempt = partial(_enter_attempt, task, options, alias, middleware)
@@ -102,11 +93,7 @@ def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
 
 
 def _reconciler_for(task: DjangoTask, options: TaskOptions, enter_attempt: EnterMiddleware) -> HandlerFunction | None:
-    """Return the handler that runs the task's `reconcile` function, or None if it has none.
-
-    That function finds out whether an interrupted attempt took effect. Like the task, it runs inside the backend's
-    middleware, and its return value is converted for storage.
-    """
+    """Return the handler that runs the task's `reconcile` function, or None if it has none."""
     reconcile = options.load_reconcile(task.func, takes_context=task.takes_context)
     if reconcile is None:
         return None
@@ -151,7 +138,7 @@ def _middleware_of(backend: BaseTaskBackend) -> list[Middleware]:
 
 
 def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
-    """Import the project's tasks, and return the handler of one. It is for a process that has not imported them."""
+    """Return a task's handler in a process that has not imported the project's tasks."""
     autodiscover_modules("tasks")
     task = known_task(path)
     if task is None:
@@ -192,8 +179,8 @@ def run_attempt(
 ) -> Any:
     """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
 
-    `middleware` is that of the backend, if the caller has loaded it already. With `can_wait`, a task that fails because
-    its database is down may wait for the database (see `orbit_sdk.tasks.database_waits`).
+    `middleware` defaults to the backend's. With `can_wait`, a task whose database is down may wait for it (see
+    `orbit_sdk.tasks.database_waits`).
     """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
     ctx.args, ctx.kwargs = _copied_arguments(result)
@@ -216,13 +203,12 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # The task has its `retry_on` only from the backend's DEFAULTS. Suppose that a call has chosen
-            # `using(retry=RetryPolicy.on_request())`. It must then be retried only if the task raises `Retry`, and not
-            # because of that default. `options` does not show the call's policy, so the line below runs for every
-            # call. It has no effect under other policies.
+            # This `retry_on` comes only from the backend's DEFAULTS, so it must not retry a call that has chosen
+            # `RetryPolicy.on_request()`. `options` does not show the call's policy, but under other policies this has
+            # no effect.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
-        # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.
+        # Tell the worker the outcome before the signal's receivers run.
         will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
         _record_exception(result, ctx, options, error, reported)
         _send_signal("task_finished", backend, result, ctx)  # Django's logging receiver reads the current exception.
@@ -288,7 +274,6 @@ def _call_task(
 
 
 def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
-    """Run an async task to its end on an event loop, and return its value."""
     state = AttemptState(ctx)
     if state.has_steps:
         state.steps.in_coroutine = True
@@ -307,7 +292,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
     follow_coroutine(ctx)  # If the task hangs, the report shows the stack of this coroutine.
-    scope = asyncio.timeout(None)  # It has no deadline until `watch` gives it one.
+    scope = asyncio.timeout(None)
 
     async def watch() -> None:
         while ctx.cancel_reason != _TIMED_OUT:  # noqa: ASYNC110 (another thread sets it)
@@ -334,7 +319,7 @@ def _with_tenant(backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context
 
 
 def _send_signal(name: str, backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context) -> None:
-    """Send the Django signal with this name. An error in a receiver is logged, and does not affect the task."""
+    """Send a Django signal. An error in a receiver is logged, and does not affect the task."""
     try:
         tenant = _with_tenant(backend, result, ctx) if signals.has_receivers(name) else nullcontext()
         with tenant, without_error_mail(backend, result), workflow_calls.unkeyed():
@@ -356,14 +341,13 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
-    # `report.retryable` is false for errors such as a failed child or a timed-out wait. A task with steps has recorded
-    # that outcome, so a retry would fail in the same way. A task without steps starts afresh, and may be retried.
+    # A task with steps has recorded an outcome such as a failed child or a timed-out wait, so a retry would fail in the
+    # same way. A task without steps starts afresh, and may be retried.
     retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
 
 def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
-    """Mark the result as SUCCESSFUL, unless the worker has lost its lease."""
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
@@ -374,10 +358,7 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
 def _record_exception(
     result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
 ) -> None:
-    """Give the result the state and the error that Orbit will store for a failed attempt.
-
-    `error` is what the task raised, and `reported` is the exception that the worker reports for it.
-    """
+    """Give the result the state and the error that Orbit will store. `error` is what the task itself raised."""
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides what becomes of the task.
     if is_unknown(reported):
@@ -405,6 +386,5 @@ def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, rep
         return will_be_retried(ctx, report, has_reconcile=options.reconcile is not None)
     except OrbitError as error:
         _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
-        # Guess from the task's option, if that is a plain number of attempts.
         retry = getattr(result.task, "retry", None)
         return isinstance(retry, int) and ctx.attempt < retry

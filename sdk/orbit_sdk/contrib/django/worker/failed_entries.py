@@ -1,13 +1,11 @@
 """Finds the outbox entries that were refused or canceled before Orbit had a task, whichever relay sent them.
 
-Orbit cannot report these failures, but their tasks' `on_failure` must still run. So the module `failures` calls `watch`
-with the names of the tasks that have the option, enqueues a follow-up task for each entry that `new` yields, and then
-calls `advance`.
+Orbit cannot report these failures, but their tasks' `on_failure` must still run.
 
-Failed entries are never deleted, so a search must skip those that were handled long ago. Each watched task therefore
-has a *position*: a time, stored in `FeedPosition`, before which its failures are ignored. The position stays well
-behind the present, because an entry's time comes from its relay's clock, and its transaction can commit late. The
-entries after the position are found again by each search, so this process remembers which it has handled.
+Failed entries are never deleted, so each watched task has a *position*: a time, stored in `FeedPosition`, before which
+its failures are ignored. The position stays well behind the present, because an entry's time comes from its relay's
+clock, and its transaction can commit late. Each search therefore finds recent entries again, and this process remembers
+which it has handled.
 """
 
 import hashlib
@@ -37,14 +35,13 @@ class FailedEntries:
 
     def __init__(self, destination: str) -> None:
         self._destination = destination
-        self._since: dict[str, datetime] = {}  # the position of each watched handler, which is a task's name
+        self._since: dict[str, datetime] = {}  # the position of each watched handler
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)  # when the last search began
-        self._due_at = 0.0  # the earliest time for the next search, by the monotonic clock
+        self._due_at = 0.0  # by the monotonic clock
 
     @property
     def is_due(self) -> bool:
-        """Whether enough time has passed since the last search, which may have been slow."""
         return time.monotonic() >= self._due_at
 
     def watch(self, handlers: Collection[str]) -> None:
@@ -54,8 +51,7 @@ class FailedEntries:
             position, _ = stored_positions.get_or_create(
                 pk=self._position_id(handler), defaults={"cursor": now.isoformat()}
             )
-            # Orbit stops recording a task's failures if nobody has asked for them for WATCH_PERIOD. Likewise, a
-            # position that is older than that is moved forward.
+            # Orbit likewise stops recording a task's failures if nobody has asked for them for WATCH_PERIOD.
             self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
@@ -64,19 +60,17 @@ class FailedEntries:
         An entry counts as handled when the caller asks for the next one, so it is yielded again after an error.
         """
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
-        # `project_time` makes the time naive if the project lacks USE_TZ, as the entries' times then are.
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         failed_now = set(failed.values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)
-        self._seen &= failed_now  # Forget the entries that the search no longer finds.
+        self._seen &= failed_now
         for pk, updated_at in sorted(failed_now - self._seen):
             yield from filter(self._is_watched, failed.filter(pk=pk, updated_at=updated_at))
             self._seen.add((pk, updated_at))
 
     def _is_watched(self, entry: OutboxEntry) -> bool:
-        """Return whether the entry's task has `on_failure`, and the entry failed after that task's position."""
         try:
             position = self._since.get(decode_request(entry.request).handler)
         except InvalidRequest:  # A damaged entry names no task. The relay has reported it.
@@ -84,7 +78,7 @@ class FailedEntries:
         return position is not None and entry.updated_at >= project_time(position)
 
     def advance(self) -> None:
-        """Move the positions forward. Call it once every entry that `new` has yielded has its follow-up task.
+        """Move the positions forward. Call it once every entry that `new` has yielded has its follower.
 
         To keep writes rare, a position is saved only if it would move by more than OVERLAP.
         """
@@ -97,6 +91,5 @@ class FailedEntries:
             self._since.update(dict.fromkeys(lagging_handlers, new_position))
 
     def _position_id(self, handler: str) -> int:
-        """Return the primary key of the row in `FeedPosition` that has this task's position."""
         digest = hashlib.sha256(f"{self._destination}\n{handler}".encode()).digest()
         return _POSITION_IDS_FROM + int.from_bytes(digest[:6])

@@ -1,6 +1,5 @@
-"""Finds the failed calls of a project's tasks that have `on_failure`, whose *followers* must be enqueued.
+"""Finds the failed calls of the tasks that have `on_failure`, both in Orbit and in the outbox.
 
-A call can also fail in the outbox, before Orbit has a task. `failed_entries` finds those, and they are followed too.
 A refused entry can be canceled afterwards. That call has failed already, so its cancel is not followed.
 """
 
@@ -33,10 +32,9 @@ class FailedTasks:
         self._follow = follow
         self._client = client
         self._entries = FailedEntries(destination_of(alias))
-        # `Postponed.attempt` enqueues an entry's follower and returns whether that worked. If not, it keeps it in
-        # memory for `retry_due`. An outage of the outbox's database is raised instead.
+        # This keeps the followers that cannot be enqueued in memory. It raises an outage of the database instead.
         self._postponed = Postponed(check_outbox_database)
-        self._restored = RestoredEntries(client)  # tells which followers may have run before a restore from a backup
+        self._restored = RestoredEntries(client)
         self._watcher = Watcher(client, ON_FAILURE, watched, self._follow_task, check_outbox_database)
 
     def watch(self) -> None:
@@ -60,8 +58,7 @@ class FailedTasks:
                 name = f"on_failure task of task {entries.reference_of(entry.key)}"
                 self._postponed.attempt(name, partial(self._follow_entry, entry))
                 count += 1
-            # `advance` moves the stored time from which failed entries are searched. Postponed followers are lost in a
-            # crash, and their entries must then be found again. So that time stays while any follower is postponed.
+            # Postponed followers are lost in a crash, and their entries must then be found again.
             if not self._postponed:
                 self._entries.advance()
         return count
@@ -91,7 +88,6 @@ class FailedTasks:
 
 def check_outbox_database() -> None:
     """Raise DatabaseError if no follow-up task can be written at present."""
-    # Any cheap query will do. Its result does not matter.
     OutboxEntry.objects.using(entries.database()).filter(pk=0).exists()
 
 

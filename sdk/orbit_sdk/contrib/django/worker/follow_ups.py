@@ -1,7 +1,6 @@
-"""The background job that enqueues a project's `on_failure` and `on_settled` tasks.
+"""The job that enqueues a project's followers.
 
-Such a task is the *follower* of the task that names it. Its idempotency key prevents a duplicate after a crash, or when
-several processes handle the same ending.
+A follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same ending.
 """
 
 import threading
@@ -71,7 +70,6 @@ class FollowUps:
         return names + with_versions if names else []
 
     def _check(self) -> float:
-        """Handle some endings, and return the seconds until the next check."""
         return 0.0 if self.run_once(is_routine=True) >= ENDINGS_MAX else CHECK_SECONDS
 
     def run_once(self, *, is_routine: bool = False) -> int:
@@ -79,6 +77,5 @@ class FollowUps:
         return self._settlements.run_once() + self.failures.run_once(is_routine=is_routine)
 
     def catch_up(self) -> None:
-        """Handle endings until no full page is left."""
         while self.run_once() >= ENDINGS_MAX:
             pass

@@ -1,4 +1,4 @@
-"""Enqueues the `on_failure` or `on_settled` task, the *follower*, of a project's Django task or App task."""
+"""Enqueues the follower of a project's Django task or App task."""
 
 import logging
 from collections.abc import Collection
@@ -95,9 +95,9 @@ def _enqueue(cause: Cause, task: DjangoTask, follower: OrbitTask) -> None:
     # First build the follower's arguments in their stored form, where a value that JSON lacks is text with a mark.
     args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
     result = cause.result
-    # The result keeps its Decimals only if the follower's parameter `result` is annotated with them.
+    # The result's Decimals become plain numbers, unless the follower's annotation declares them.
     if not types_of(follower).declares_decimals_of(result, "result"):
-        result = decode(encode_text(result))  # Its Decimals become plain numbers.
+        result = decode(encode_text(result))
     cause = cause._replace(id=call.reference or cause.id, result=stored(result, "result", decimals_are_json=False))
     kwargs = follower_kwargs(cause, task_signature(task), task_signature(follower), args, kwargs)
     # Then convert the marked values to the types in the follower's annotations, as a caller would pass them.

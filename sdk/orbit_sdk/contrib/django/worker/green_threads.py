@@ -5,7 +5,7 @@ They can crash or block a worker in ways that do not point to the cause.
 
 import sys
 
-# The modules to ask about. Each library answers only for names that it knows, and they name threads differently.
+# Each library answers only for names that it knows, and they name threads differently.
 _MODULES = ("thread", "threading", "socket", "select", "subprocess", "os")
 # For each library, the module and the name of its function that says whether a module is patched.
 _QUERIES = {"gevent": ("gevent.monkey", "is_module_patched"), "eventlet": ("eventlet.patcher", "is_monkey_patched")}

@@ -1,11 +1,8 @@
 """Runs tasks that use Orbit's context, middleware or `atomic` under Django's ImmediateBackend.
 
-Django's backend just calls the task's function, so steps, children and signals would not work in a project's tests.
-`other_backends.py` therefore replaces its `enqueue` with the one here.
-
-Each `enqueue()` of such a task gets an in-memory Orbit of its own, and runs the task and its children before it
-returns. Sleeps take no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()`
-sends it.
+Django's backend just calls the function, so steps, children and signals would not work in a project's tests. Here, each
+`enqueue()` of such a task gets an in-memory Orbit of its own, and runs the task and its children before it returns.
+Sleeps take no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()` sends it.
 """
 
 import secrets
@@ -73,13 +70,11 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         object.__setattr__(self, "_orbit", orbit)
 
     def _control(self) -> Control:
-        """Return the object to which the base class passes `cancel()` and `signal()`."""
         if self._orbit is None:
             return _FinishedControl()
         return _ResumingControl(self._orbit, self.metadata["task_id"])
 
     def _reader(self) -> TaskReader:
-        """Return the object through which the base class reads progress and the counts of children."""
         assert self._orbit is not None, "a task that Django ran has no id in Orbit to read"
         return TaskReader(self._orbit)
 
@@ -139,7 +134,6 @@ def enqueue(
 def _run_call(
     backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
-    """Run the task. Django itself runs one that needs nothing of Orbit."""
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
     options = options_of(task, backend)
     with as_invalid_task(task):
@@ -170,7 +164,6 @@ def _run_in_memory(backend: ImmediateBackend, task: DjangoTask, result: Immediat
 def _new_result(
     backend: ImmediateBackend, task: DjangoTask, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
-    """Build the READY result of a call."""
     plain_result = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
     names = [member.name for member in fields(compat.TaskResult) if member.init]
     # Django's constructor accepts only arguments that are JSON, so the real ones are added afterwards.
@@ -186,22 +179,18 @@ def _now() -> datetime:
 
 
 class _ImmediateOrbit(SimulatedOrbit):
-    """An in-memory Orbit for one enqueued task, the *root*, and its descendants.
-
-    `_new_publisher`, `_run` and `_finish` override hooks that the base class calls from `run_pending`.
-    """
+    """An in-memory Orbit for one enqueued task, the *root*, and its descendants."""
 
     def __init__(self, backend: ImmediateBackend, root: ImmediateResult) -> None:
         super().__init__()
-        make_missing_queues(self)  # From now on, a queue is created when it is first named.
+        make_missing_queues(self)
         self._backend = backend
-        # The result of each task, so that a child keeps its result from one attempt to the next.
+        # A child keeps its result from one attempt to the next.
         self._results = {root.id: root}
         self._root = root
         self._workflow_results: dict[str, ImmediateResult] = {}
         self._handlers = Handlers()
-        # `_run_django_task` stores a KeyboardInterrupt here, because the worker's code turns it into a failed attempt.
-        # `_run` then raises it again.
+        # The worker's code turns a KeyboardInterrupt into a failed attempt, so it is kept here for `_run` to raise.
         self._interrupt: KeyboardInterrupt | None = None
         self.add(root.task)
 
@@ -222,7 +211,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         if result.is_finished:  # `run_attempt` has recorded the outcome in the result.
             return
         if row.state in ENDS:
-            building.read_state(result, row)  # copies the state, and the return value or the error, into `result`
+            building.read_state(result, row)
         else:
             result.metadata.update(orbit_state=str(row.state))
             update_result(result, status=building.STATUS[row.state])
@@ -237,11 +226,10 @@ class _ImmediateOrbit(SimulatedOrbit):
             self.advance(max(0.0, (min(wake_times) - self.store.now()).total_seconds()))
 
     def _new_publisher(self) -> ChildPublisher:
-        """Return the object through which a running task submits its children."""
         return _Publisher(self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
-        """Run one attempt, without retries or a deadline. A KeyboardInterrupt in the task reaches the caller."""
+        """Run one attempt, without retries or a deadline."""
         task.retry = {"mode": "NEVER", "max_attempts": 1}
         task.deadline_at = None  # Skipped sleeps must not expire it.
         if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
@@ -256,7 +244,6 @@ class _ImmediateOrbit(SimulatedOrbit):
             raise self._interrupt
 
     def _finish(self, task: TaskRow, report: Report) -> None:
-        """Record an attempt's outcome. A snooze fails the task."""
         # Waits take no time here, so a task that snoozes while a service refuses it would call that service in a loop.
         if report.snooze_ms is not None:
             report = failure("Snooze", "the ImmediateBackend does not run a snoozed task again", retryable=False)
@@ -268,7 +255,6 @@ class _ImmediateOrbit(SimulatedOrbit):
         if task_id == self._root.metadata["task_id"]:
             result = self._root
         else:
-            # A child's arguments are in its payload. Those that `typed` lists are converted back from JSON.
             stored_arguments = wrapped_arguments(payload["args"], payload["kwargs"], payload.get("typed", ()))
             child = _new_result(self._backend, task, task_id, *types_of(task).arguments(*stored_arguments))
             result = self._results.setdefault(task_id, child)
@@ -295,13 +281,11 @@ class _Publisher(ChildPublisher):
         self._orbit = orbit
 
     def expect(self, task: Any) -> None:
-        """Register the handler of a child. The worker calls this hook before it submits the child."""
         self._orbit.add(task)
 
 
 def _waits_only_for_time(row: TaskRow) -> bool:
     """Return whether moving the clock forward would wake the task. A wait for a signal is never skipped."""
-    # `wait` has the keys "signals", "children" and "until" (a time), according to what the task waits for.
     wait = row.wait or {}
     if row.state is not TaskState.SCHEDULED or "signals" in wait:
         return False

@@ -26,9 +26,9 @@ _immediate_task: ContextVar[DjangoTask | None] = ContextVar("orbit_immediate_tas
 def patch_test_backends() -> None:
     """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
     if ImmediateBackend.task_class is OrbitTask:
-        return  # An earlier call has patched the backends.
+        return
     check_django()
-    convert_return_values(immediate, _converted)  # Django now calls `_converted` in place of its `normalize_json`.
+    convert_return_values(immediate, _converted)  # in place of Django's `normalize_json`
     enqueue_in_dummy = partialmethod(_enqueue_in_dummy, DummyBackend.enqueue)
     for backend, enqueue in ((ImmediateBackend, _enqueue_immediately), (DummyBackend, enqueue_in_dummy)):
         backend.task_class = OrbitTask
@@ -50,10 +50,7 @@ def _enqueue_immediately(
 
 
 def _converted(normalize: Callable[[object], object], value: object) -> object:
-    """Convert the return value of a task that Django itself runs to the form in which it is stored.
-
-    Django does not say which task that is, so it comes from `_immediate_task`.
-    """
+    """Convert the return value of a task that Django itself runs. Django does not say which task that is."""
     task = _immediate_task.get()
     if task is None:
         return normalize(value)
@@ -73,8 +70,7 @@ def _enqueue_in_dummy(
     """Wrap `DummyBackend.enqueue`, so that it takes typed arguments and its results show them."""
     call = encoded(task, Call(list(args), dict(kwargs), task.priority))
     result = enqueue(self, task, call.args, call.kwargs)
-    # `typed` lists the arguments that `encoded` has converted to JSON. The backend keeps one result and returns a copy,
-    # so they are converted back in both.
+    # The backend keeps one result and returns a copy, so the arguments are converted back in both.
     if call.typed:
         restore_arguments(result, call)
         restore_arguments(self.get_result(result.id), call)

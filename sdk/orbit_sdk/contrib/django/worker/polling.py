@@ -1,8 +1,4 @@
-"""Repeats a background check of a project's worker, and logs a persistent failure once.
-
-Some checks should run in only one of the project's processes. `in_turn` ensures that with a lease in the project's
-database.
-"""
+"""Repeats a background check of a project's worker, and logs a persistent failure once."""
 
 import logging
 import threading
@@ -34,10 +30,10 @@ def poll(
 ) -> None:
     """Call `check` until `stopping` is set. It returns the seconds to wait before the next call.
 
-    `purpose` completes the log message "This worker cannot …". `release` frees connections after each check.
-    `shares_connection` runs the checks on `job_connection`, a database connection that background jobs take turns with.
+    `purpose` completes the log message "This worker cannot …". `shares_connection` runs the checks on `job_connection`,
+    which jobs take turns with.
     """
-    guard_connections()  # This lets `own_statements` limit the time of each SQL statement in a check.
+    guard_connections()
     pause = 0.0
     last_error_type: type[Exception] | None = None
     while not stopping.wait(pause):
@@ -67,7 +63,7 @@ def poll(
 
 def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
     """Call `check` unless another process holds `lease`. Return the seconds to wait, as a check for `poll` does."""
-    # This takes or renews the lease if that is due. A standby reads the lease every time, to see whether it is free.
+    # A standby reads the lease every time, to see whether it is free.
     lease.refresh(at_once=lease.is_standby)
     if lease.is_standby:
         return min(standby_seconds, lease.seconds_until_due)

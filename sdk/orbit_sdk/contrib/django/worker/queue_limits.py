@@ -1,7 +1,4 @@
-"""Applies the backend's option QUEUE_LIMITS to Orbit's queues when `manage.py orbit` starts.
-
-The argument `declared` is that option: the limits of each queue, by its name. A paused queue stays paused.
-"""
+"""Applies the backend's option QUEUE_LIMITS (`declared`) when `manage.py orbit` starts. A paused queue stays paused."""
 
 import logging
 from collections.abc import Callable, Mapping

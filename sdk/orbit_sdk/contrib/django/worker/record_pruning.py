@@ -1,12 +1,10 @@
 """Deletes the completion records of tasks that can no longer run.
 
-An atomic task or step commits such a record with its writes, so that another attempt or a replay does not repeat them.
-The record is needed as long as the task or one of its replays may run.
+A record keeps another attempt or a replay from repeating atomic work, so it is needed as long as either may run.
 
-A record has its task's queue and handler, but not its ID, so Orbit cannot be asked about the task itself. It is asked
-instead whether it has any task of that queue and handler that is older than the record. The record's own task would be
-one, because it was created before the record. If there is none, Orbit has deleted that task. Its replays are then gone
-too, because Orbit keeps a task as long as any of its replays.
+It has its task's queue and handler, but not its ID. So Orbit is asked whether it has any task of that queue and handler
+that is older than the record, as the record's own task would be. If there is none, Orbit has deleted that task. Its
+replays are then gone too, because Orbit keeps a task as long as any of its replays.
 
 Restoring a backup from within the retention period cannot make the task run again either, because every such backup
 shows it as ended.
@@ -44,14 +42,11 @@ CLOCK_MARGIN = timedelta(days=1)  # for a difference between the project's clock
 
 
 class RecordPruner:
-    """Deletes obsolete completion records, as a background job of `manage.py orbit`."""
-
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
-        self._revisit_at = 0.0  # no check before this monotonic time, because the last one found records that must stay
+        self._revisit_at = 0.0  # by the monotonic clock
 
     def run(self, stopping: threading.Event) -> None:
-        """Check at intervals until `stopping` is set. The first check comes after one interval."""
         if stopping.wait(CHECK_SECONDS):
             return
         with closing(Lease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
@@ -65,7 +60,7 @@ class RecordPruner:
     def check(self, stopping: threading.Event) -> float:
         """Delete the obsolete records if that is due, and return the seconds until the next check."""
         if time.monotonic() >= self._revisit_at:
-            for _ in self.delete_batches():  # Each step of the loop deletes one batch.
+            for _ in self.delete_batches():
                 if stopping.is_set():
                     break
         return CHECK_SECONDS
@@ -96,7 +91,6 @@ class RecordPruner:
             yield old.filter(key__in=list(batch)).delete()[0]
 
     def _may_have_task(self, queue_id: str, handler: str, *, before: datetime) -> bool:
-        """Return whether Orbit may have a task of this queue and handler that was created before a moment."""
         tasks = self._client.list_tasks(queue=queue_id, handler=handler, created_to=before.astimezone(UTC), page_size=1)
         try:
             return next(tasks, None) is not None

@@ -1,4 +1,4 @@
-"""Describes the outbox entries and commands that Orbit refused, whichever relay sent them.
+"""Describes the refusals for an alert, whichever relay sent them.
 
 Like every alert, the text has no arguments, keys or error messages.
 """
@@ -12,15 +12,12 @@ from orbit_sdk.errors import InvalidRequest
 
 
 class Refusals(NamedTuple):
-    """The text of an alert, the time of the latest refusal, and whether entries are among what was refused."""
-
     text: str
     latest_at: datetime
     has_entries: bool
 
 
 def find_refusals(destination: str) -> Refusals | None:
-    """Summarize a destination's refused entries and commands for `admin_mail`. Return None if there are none."""
     refused = {"state": OutboxState.REFUSED, "destination": destination}
     commands = OutboxCommand.objects.using(database()).filter(**refused)
     changes = commands.filter(action=OutboxCommand.Action.SCHEDULE)

@@ -1,11 +1,8 @@
 """Finds the outbox entries whose refusal or cancel may have been handled before a restore from a backup.
 
-A restore loses what happened after the backup was taken. The *recovery* is the run of `orbit_recover` that follows it.
-
-When an entry is refused or canceled, the worker submits its follow-up tasks, such as `on_failure`. If the entry is
-older than the recovery, those tasks may have run already, and the restore may have erased the record of that. They are
-therefore submitted with a *restore token*, which tells Orbit of that doubt (see `orbit_sdk.tasks.restore_tokens`). The
-token is the time of Orbit's last recovery, in microseconds.
+If an entry is older than the last *recovery* (a run of `orbit_recover`), its followers may have run already, and the
+restore may have erased the record of that. They are therefore submitted with a restore token, which is the time of that
+recovery in microseconds (see `orbit_sdk.tasks.restore_tokens`).
 """
 
 from datetime import UTC, datetime
@@ -18,10 +15,7 @@ from orbit_sdk.encoding.wire import Answer, get
 
 
 class RestoredEntries:
-    """Chooses the restore tokens for a batch of entries.
-
-    It asks Orbit about its last recovery at most once, so use a new instance for each batch.
-    """
+    """Chooses restore tokens. It asks Orbit about its last recovery only once, so use a new instance for each batch."""
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client

@@ -1,9 +1,4 @@
-"""Collects the schedules of a Django project's tasks.
-
-A task's option `schedule` is either one cron expression or interval, or a tuple of named `Schedule` objects. Each
-becomes a `TaskPlan`: *plan* is the server's word for a schedule. `policy` is the namespace's way of ordering
-priorities, AGED or STRICT.
-"""
+"""Collects the schedules of a Django project's tasks. *Plan* is the server's word for a schedule."""
 
 from collections.abc import Mapping
 from contextlib import nullcontext

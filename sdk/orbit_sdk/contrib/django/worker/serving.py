@@ -1,11 +1,6 @@
-"""Assembles what `manage.py orbit` runs: the worker, and the background jobs that run once per command.
+"""Assembles what `manage.py orbit` runs: the worker, and the jobs that run once per command.
 
-The command creates a `ProjectService`, and asks it for the worker and for the jobs. A job is a function that runs in
-its own thread until the command stops. If the worker has a supervisor, the jobs run in the supervisor's process. Each
-process that runs tasks does so inside `serving` and, usually, `discovering_tasks`.
-
-A *library* is a source of tasks other than Django's tasks and Apps, such as Celery. With `--burst`, the command exits
-once no work is left.
+Each process that runs tasks does so inside `ProjectService.serving` and, usually, `discovering_tasks`.
 """
 
 import math
@@ -63,7 +58,7 @@ class ProjectService:
         self.client = OrbitClient.from_credentials(
             credentials, transport=following_transport(self._tasks.backend.options)
         )
-        make_missing_queues(self.client)  # From now on, the client creates a queue that does not exist, if it may.
+        make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
         """Warn if the backend's POLICY option is not the namespace's policy.
@@ -90,24 +85,21 @@ class ProjectService:
         is_saturated: Callable[[], bool] = lambda: False,
         is_draining: Callable[[], bool] = lambda: False,
     ) -> list[Job]:
-        """Return the jobs that need no worker.
+        """Return the jobs that need no worker. A supervisor runs them, so they continue while a worker is replaced.
 
-        A supervisor runs them, so that they continue while a worker process is replaced.
-
-        `has_relay` says that this command sends the outbox. Several commands may do so, and a lease then chooses the
-        one whose relay runs. `is_saturated` tells the relay whether all of the worker's slots are busy. `is_draining`
-        tells the lease whether the command is stopping.
+        `has_relay` says that this command sends the outbox. If several do, a lease chooses one. `is_saturated` returns
+        whether all of the worker's slots are busy, and `is_draining` whether the command is stopping.
         """
         jobs: list[Job] = [
-            self._follow_ups(has_relay=has_relay).run,  # It enqueues the `on_settled` and `on_failure` tasks.
-            # These two report unknown outcomes, and mail ADMINS about failures. Each needs its own `AdminMail`.
+            self._follow_ups(has_relay=has_relay).run,
+            # Each of these two threads needs its own `AdminMail`.
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
-            DatabaseWatch(is_routine=has_relay).run,  # With a relay, it checks the outbox's database regularly.
-            RecordPruner(self.client).run,  # It deletes old completion records.
+            DatabaseWatch(is_routine=has_relay).run,
+            RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]
-        # With `--burst`, the relay is no background job. The `Burst` that `burst()` returns calls it instead.
+        # With `--burst`, `Burst` calls the relay instead.
         if has_relay and not is_burst:
             relay = self._relay()
             lease_name = f"relay:{destination_of(self._alias)}"
@@ -116,10 +108,10 @@ class ProjectService:
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
-        """Return the `Burst` that ends the command under `--burst` once no work is left.
+        """Return the `Burst` that ends the command once no work is left.
 
-        The command may exit before a background job has had its next turn. So the `Burst` gets the jobs' remaining work
-        as `chores`, and does them whenever no task is left. It also sends the outbox.
+        The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`,
+        whenever no task is left. It also sends the outbox.
         """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
         # These chores keep the libraries' own records up to date, so `Burst` also does them between tasks.
@@ -133,8 +125,6 @@ class ProjectService:
             *(partial(library.wait_for_polls, self.client) for library in self._tasks.libraries),
             self._follow_ups(has_relay=has_relay).catch_up,
         ]
-        # `with_database` limits the time of SQL statements, and turns a database error into the OrbitError that `Burst`
-        # expects.
         burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
         burst.updates = [partial(with_database, update) for update in updates]
         if has_relay:
@@ -147,7 +137,6 @@ class ProjectService:
         return FollowUps(self.client, self._alias, self._tasks.names_with, self._tasks.apps, has_relay=has_relay)
 
     def _relay(self) -> Relay:
-        # Before each round, the guard raises ConfigError if the project's database is a copy of the original one.
         guard = guard_for(self.client.credentials, self._alias)
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
@@ -197,7 +186,6 @@ class ProjectService:
         release_pooled_connections()
 
     def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:
-        """Return the result of `call`. While Orbit does not answer, repeat the call for up to `wait_seconds`."""
         has_warned = False
         gives_up_at = time.monotonic() + wait_seconds
         while True:
@@ -236,12 +224,11 @@ class ProjectService:
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, *, is_burst: bool = False) -> Iterator[None]:
-        """Set up the other libraries, such as Celery, for the run of `worker` in this process."""
+        """Set up the libraries for the run of `worker` in this process."""
         with ExitStack() as stack:
             for library in self._tasks.libraries:
                 stack.enter_context(library.serving(worker, self.client))
-                # `follow` keeps the library's own records up to date. It cannot run in a supervisor, because it calls
-                # the project's hooks, which need a worker's process. With `--burst`, `Burst` calls `catch_up` instead.
+                # `follow` cannot run in a supervisor, because the project's hooks need a worker's process.
                 if not is_burst:
                     update_records = partial(library.follow, self.client)
                     stack.enter_context(in_background(update_records, on_failure=worker.drain))

@@ -23,8 +23,6 @@ _unreadable: dict[str, compat.TaskResult] = {}
 
 
 class DjangoStepValues(StepValues):
-    """Converts a step's return value to the form in which it is recorded, and back."""
-
     def store(self, value: object) -> object:
         # `normalized` applies Django's own conversions, such as that of any sequence to a list.
         return normalized(super().store(self._with_references(value, depth=1)))
@@ -33,7 +31,6 @@ class DjangoStepValues(StepValues):
         return self._with_results(super().restore(recorded))
 
     def _with_references(self, value: object, depth: int) -> object:
-        """Return the value with each TaskResult in it replaced by a reference."""
         if isinstance(value, compat.TaskResult):
             if not value.task.get_backend().supports_get_result:
                 _unreadable[value.id] = value
@@ -47,7 +44,6 @@ class DjangoStepValues(StepValues):
         return [self._with_references(item, depth + 1) for item in value]
 
     def _with_results(self, value: Any) -> object:
-        """Return the value with each reference in it replaced by a TaskResult."""
         if type(value) in (list, tuple):
             return type(value)(map(self._with_results, value))
         if not isinstance(value, dict):
@@ -59,7 +55,6 @@ class DjangoStepValues(StepValues):
     def _result(self, reference: Mapping[str, str]) -> compat.TaskResult:
         """Build the result without reading its task, which may have been pruned."""
         path, alias = reference["task"], reference["backend"]
-        # `declared_task` looks among the imported tasks. `known_task` imports the task's module if necessary.
         declared = declared_task(path) or known_task(path)
         if declared is None:
             problem = f"step {self.step!r} returned a result of the task {path}, which no longer exists"

@@ -1,8 +1,4 @@
-"""Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`.
-
-An `App` is the SDK's own registry of tasks, and not a Django app. A *library* is another source of tasks, such as
-Celery. A `row` is a task as Orbit's API returns it.
-"""
+"""Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
 
 import logging
 import sys
@@ -51,7 +47,7 @@ class ProjectTasks:
         # Several modules may import one App, so the key `id` removes duplicates.
         self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
-        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}  # the cache of `_options_of`, by module path
+        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}  # by module path
 
     @property
     def apps(self) -> list[App]:
@@ -60,7 +56,6 @@ class ProjectTasks:
 
     @property
     def queues(self) -> list[str]:
-        """The queues of the backend, of its tasks, of the Apps and of other libraries."""
         names = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
         for library in self.libraries:
             names.update(library.queues)
@@ -77,7 +72,6 @@ class ProjectTasks:
         return names.union(*(follow_ups.names_with(app, option) for app in self.apps))
 
     def _options_of_known_tasks(self) -> list[tuple[str, TaskOptions]]:
-        """Return the module path and the options of each task of this backend that has been imported so far."""
         known_tasks = OrbitBackend.known_tasks.copy()  # Another thread may import a task meanwhile.
         own_alias = self.backend.alias
         return [
@@ -115,7 +109,7 @@ def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None
 
     `in_worker` has no effect: a worker refreshes the database connections around every handler.
     """
-    # The result is not needed. Loading the middleware here reports an invalid setting together with its alias.
+    # Loading the middleware here reports an invalid setting together with its alias.
     load_middleware(orbit_backend(alias).options.get("MIDDLEWARE", ()), f"TASKS[{alias!r}]: MIDDLEWARE")
     for task in discover(alias).values():
         register_task(handlers, task, alias)
@@ -132,7 +126,6 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
     queues = backend.queues or {task.queue_name for task in discover(alias).values()}
     options.setdefault("late_results", backend.options.get("LATE_RESULTS", True))
     worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
-    # With the option NODE, this lets the worker find the current addresses of the project's servers.
     worker.find_nodes = node_finder(backend.options)
     register(worker.handlers, alias)
     return worker
@@ -158,15 +151,11 @@ def loaded_task(path: str) -> DjangoTask | None:
     """Return the Django task with this module path if its module is already imported, or None."""
     module, _, name = path.rpartition(".")
     task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    # If the module has no task under that name, look among the tasks that have been declared so far.
     return task if isinstance(task, Task) else declared_task(path)
 
 
 def outbox_entry(row: rows.Task) -> OutboxEntry | None:
-    """Return the outbox entry from which `row` was submitted, or None if this project has none.
-
-    The entry is found by the result id in the task's payload, and must name the same handler.
-    """
+    """Return the outbox entry that the result id in `row`'s payload names, if it has the same handler."""
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None

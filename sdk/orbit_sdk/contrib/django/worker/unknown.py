@@ -26,7 +26,7 @@ class UnknownTasks:
         self._mail = mail
         # Both contain pairs of a task id and its number of attempts.
         self._seen: set[tuple[str, int]] = set()  # all that were UNKNOWN at the last check
-        self._logged: set[tuple[str, int]] = set()  # those that the operator has been told about
+        self._logged: set[tuple[str, int]] = set()
 
     def run(self, stopping: threading.Event) -> None:
         poll(stopping, self.check, "report UNKNOWN tasks")
@@ -47,16 +47,15 @@ class UnknownTasks:
                 self._import_module_of(task.task_id)
         self._seen = set(task_by_attempt)
         if task_by_attempt and self._mail is not None:
-            self._mail.send_next()  # It sends a mail only if the server says that an alert is due.
+            self._mail.send_next()
         return CHECK_SECONDS
 
     def _import_module_of(self, task_id: str) -> None:
         """Import the module that defines a task, if the task is the project's own.
 
-        Once the task is reconciled, another background job must enqueue its `on_settled` task. That job is idle until
-        some imported task has that option.
+        The job that enqueues its `on_settled` task is idle until some imported task has that option.
         """
-        project_task(task_with_payload(self._client, task_id))  # called only because it imports the module
+        project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:
         """Return the ids of the tasks whose outcome Orbit is still finding out. They need no operator yet."""

@@ -1,19 +1,13 @@
 """Finds READY tasks whose function or queue the worker did not know at its start, and runs or reports them.
 
-A worker knows only the tasks that were imported at its start. If the project enqueues a task from some other module, or
-to an undeclared queue, that task is *unserved*, and would stay READY for ever. So a background job does this:
+A task from a module that the worker has not imported, or in an undeclared queue, is *unserved*, and would stay READY
+for ever. So a job does this:
 
 1. It asks Orbit which handlers have READY tasks. Usually the worker serves them all, and the check ends there.
-2. It reads the list of READY tasks, called the backlog here. Tasks with the same handler, version and queue are of one
-   *kind*, and it examines only a few of each unserved kind.
-3. It *adopts* a task that this project has enqueued: it registers the function, and reconnects to serve the queue. The
-   project's outbox is the proof, because any client of Orbit can submit any handler name.
+2. It reads the READY tasks, the *backlog*, and examines a few of each unserved *kind* (handler, version and queue).
+3. It *adopts* a task that this project has enqueued: it registers the function, and reconnects to announce the queue.
+   The project's outbox is the proof, because any client of Orbit can submit any handler name.
 4. It warns about any other task that no worker can run.
-
-The worker may also run the tasks of another *library*, such as Celery. Those are recognized by their handler version.
-
-A `row` is a task as Orbit's API returns it. `worker.announce(queue_id)` makes the worker reconnect, so that Orbit
-learns of its current handlers and of that queue.
 """
 
 import logging
@@ -92,9 +86,9 @@ class UnservedTasks:
         self._backlog: Iterator[TaskSummary] | None = None
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
         self._reported: set[str] = set()  # the ids of sampled tasks that no worker can run; they are examined once
-        self._reported_kinds: set[_Kind] = set()  # Each kind gets only one warning.
-        # The names of the adopted tasks that have each option. Another background job normally enqueues follow-up
-        # tasks. But that job may run in a supervisor, which has not imported the adopted tasks. So this object does it.
+        self._reported_kinds: set[_Kind] = set()
+        # This object enqueues the followers of adopted tasks, because the usual job may run in a supervisor, which has
+        # not imported them.
         self._names: dict[str, set[str]] = {"on_failure": set(), "on_settled": set()}
         self._follow_ups = FollowUps(client, alias, self._names.__getitem__)
 
@@ -131,7 +125,6 @@ class UnservedTasks:
                     self._worker.announce(queue_id)
 
     def _check_next(self) -> None:
-        """Examine a few tasks of each unserved kind in the next part of the backlog."""
         for summary in self._next_tasks():
             kind = (summary.handler, summary.handler_version, summary.queue_id)
             if not self._is_unserved(*kind):
@@ -205,7 +198,6 @@ class UnservedTasks:
             self._report(row, kind, advice)
 
     def _report(self, row: Task, kind: _Kind, advice: str) -> None:
-        """Warn that no worker runs the task, once for each kind."""
         self._reported.add(row.task_id)
         if kind not in self._reported_kinds:
             self._reported_kinds.add(kind)
@@ -252,9 +244,8 @@ class UnservedTasks:
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
         """Return whether this worker's backend should run the task, among the aliases that share this Orbit.
 
-        Normally, the backend for which the task was declared runs it. But suppose that backend does not accept the
-        queue, and others do. The caller must then have chosen one of those with `using(backend=…)`, and any of them may
-        run the task.
+        Normally, that is the backend for which the task was declared. If only others accept the queue, the caller must
+        have chosen one with `using(backend=…)`, and any of them may run the task.
         """
         accepting = []  # the aliases that accept the queue; one that lists no queues accepts all
         for alias, backend in orbit_backends().items():
@@ -266,7 +257,6 @@ class UnservedTasks:
         return self._alias in accepting
 
     def _queue_name(self, row: Task) -> str:
-        """Return the name of the task's queue, from its outbox entry if it has one."""
         entry = outbox_entry(row)
         if entry is not None and entry.task_id == row.task_id:
             return str(decode(entry.request)["queue"])

@@ -22,7 +22,6 @@ PERMISSIONS = {
 
 
 def role_of(request: HttpRequest) -> Role | None:
-    """Return the highest role that the user's permissions grant, or None."""
     has_perm = getattr(request.user, "has_perm", None)  # A custom user model need not have permissions.
     if has_perm is None or not request.user.is_authenticated or not request.user.is_active:
         return None
@@ -69,7 +68,6 @@ def login_url() -> str | None:
 
 
 def home_url(request: HttpRequest) -> str:
-    """Return the URL of the project's own admin site for its staff, and of its root for other users."""
     user = getattr(request, "user", None)
     try:
         return reverse("admin:index") if getattr(user, "is_staff", False) else quote(get_script_prefix())

@@ -1,7 +1,6 @@
 """Finds the address that the browser used, which a proxy may have changed on the way to the project.
 
-`views.py` tells it to Orbit's server, which needs it for its links and its CSRF check. The rules for trusted origins
-follow those of Django's `CsrfViewMiddleware`.
+The server needs it for its links and its CSRF check. The rules for trusted origins follow `CsrfViewMiddleware`.
 """
 
 from urllib.parse import SplitResult, urlsplit

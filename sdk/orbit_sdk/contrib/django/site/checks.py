@@ -17,7 +17,6 @@ def check_links(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         return
     for alias, backend in orbit_backends().items():
         try:
-            # The advice names the settings that the links still need. It is empty if they need none.
             advice = advice_for_links(backend.options, alias)
         except ConfigError:
             continue  # The options are invalid, which the system check E020 reports.

@@ -1,8 +1,6 @@
-"""Converts the browser's request for Orbit's server, and the server's reply for the browser, for `views.py`.
+"""Converts the browser's request for Orbit's server, and the server's reply for the browser.
 
 Only the headers and cookies that are listed here pass between the two.
-
-A *node* is one of Orbit's servers, and "the site" is the admin site that it serves.
 """
 
 from collections.abc import AsyncIterator, Iterator
@@ -67,8 +65,8 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
     headers = {name: source.headers[name] for name in RESPONSE_HEADERS if name in source.headers}
     response: HttpResponseBase
     if reply.body is None:
-        # A reply without a body is a download, which is streamed. That takes an async iterator under ASGI and a sync
-        # one under WSGI: given the other kind, Django reads all of it into memory.
+        # A download needs an async iterator under ASGI and a sync one under WSGI. Given the other kind, Django reads
+        # all of it into memory.
         download = _AsyncDownload(source) if isinstance(request, ASGIRequest) else _SyncDownload(source)
         if isinstance(download, _AsyncDownload):
             # This header turns GZipMiddleware off. On Django 6.0, it can compress each chunk of an async stream
@@ -85,7 +83,6 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
 
 
 def _copy_cookies(request: HttpRequest, source: httpx2.Response, response: HttpResponseBase, prefix: str) -> None:
-    """Set the server's cookies on the response, under their names in the browser and only for the site's path."""
     for header in source.headers.get_list("Set-Cookie"):
         for name, cookie in SimpleCookie(header).items():
             if name in COOKIES:

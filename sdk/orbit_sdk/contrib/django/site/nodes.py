@@ -1,7 +1,6 @@
 """Sends a request for the admin site to the first server that accepts it, or explains why none does.
 
-`views.py` calls `send`. A header, signed with the project's login key, tells the server who the user is.
-A *node* is one server. It is represented by `Credentials`, of which only the URL and the proxy setting are used.
+A server is represented by `Credentials`, of which only the URL and the proxy setting are used.
 """
 
 import ssl
@@ -83,7 +82,6 @@ def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
         if backends:
             main_alias = next(iter(backends))
             options = backends[alias or main_alias].options
-        # With the option NODE, the project can have several servers. Without it, the credentials name a single URL.
         node = node_options(options)
         nodes = [find_credentials(options)] if node is None else [node.credentials(url) for url in node_urls(node)]
         return nodes, login_keys(options)
@@ -131,7 +129,6 @@ def _tls_context(scheme: str) -> ssl.SSLContext:
 
 def _receive(response: httpx2.Response, request: Request, address: str, deadline: float) -> Reply:
     """Read the response, unless it is a download. Raises Unavailable if the server did not accept the login."""
-    # The header RESULT_HEADER has the server's verdict on the signed login: ACCEPTED, or a `Refusal`.
     status, result = response.status_code, response.headers.get(RESULT_HEADER, "")
     is_static = request.path.startswith("/static/")
     is_served_file = is_static and status in (200, 304)  # Static files need no login.

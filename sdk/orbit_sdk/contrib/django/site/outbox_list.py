@@ -1,8 +1,7 @@
 """Limits the admin's list of a large outbox to a scope that is cheap to read, and tells the user which one.
 
-Django's list counts, searches and sorts the whole table, which is too slow for millions of entries. So
-`OutboxChangeList`, which `admin.py` installs, first chooses a subset of the entries: the *scope*. Django's search,
-filters, ordering, counts and actions then apply within it. The scope is the first of these that is possible:
+Django's list counts, searches and sorts the whole table, which is too slow for millions of entries. Here, its search,
+filters, ordering, counts and actions apply within a *scope*, the first of these that is possible:
 
 1. The whole outbox, if it is small or the user asks for it.
 2. The entries whose ID or key is the search term.
@@ -40,16 +39,14 @@ SHOWN_FROM = "_shown_from"
 
 
 class Kind(Enum):
-    WHOLE = auto()  # The outbox is small, or the user has asked for all of it.
+    WHOLE = auto()
     STATE = auto()  # An index finds all entries in the chosen state.
-    EXACT = auto()  # The entries whose ID or key is the search term.
-    PART = auto()  # `PART_SIZE` consecutive entries.
+    EXACT = auto()
+    PART = auto()
 
 
 @dataclass(frozen=True)
 class Scope:
-    """The entries that the list covers."""
-
     kind: Kind
     condition: Q
     first_id: int | None = None  # the lowest ID of a part; None for other scopes, or if no entry is older
@@ -133,18 +130,15 @@ class OutboxChangeList(ChangeList):
     @cached_property
     def _matches_in_any_state(self) -> QuerySet[OutboxEntry]:
         """The entries that match the search and all filters except the one by state."""
-        # The second argument lists the filter parameters that Django leaves out.
         entries: QuerySet[OutboxEntry] = super().get_queryset(self._request, [STATE, "state__isnull"])
         return entries
 
     def _scope_of(self, states: Sequence[str]) -> Scope:
-        """Choose the scope for a list that is filtered by these states."""
         if self._covers_whole_outbox:
             return Scope(Kind.WHOLE, Q())
         if self._exact_matches:
             matches = Q(pk__in=[entry.pk for entry in self._exact_matches])
-            # Several calls of a unique task have the same task ID, and no index finds them. So the scope includes the
-            # neighboring entries, among which Django's search then finds the other calls.
+            # No index finds the other calls of a unique task, so Django's search looks among the neighboring entries.
             return Scope(Kind.EXACT, matches | _near(self._matched_unique_calls))
         if len(states) == 1 and self._size_of(states[0]) <= PART_SIZE:
             return Scope(Kind.STATE, Q(state=states[0]))
@@ -160,7 +154,6 @@ class OutboxChangeList(ChangeList):
 
     @cached_property
     def _exact_matches(self) -> list[OutboxEntry]:
-        """The entries whose ID or key is the search term. Empty if the user has asked to search inside keys."""
         return exact_matches(self._term) if self._term and self.params.get(INSIDE_KEYS) != self._term else []
 
     @property
@@ -175,13 +168,11 @@ class OutboxChangeList(ChangeList):
         if SHOWN_FROM in self._request.POST:
             return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
         newest_first = all_entries().filter(end).order_by("-pk").values_list("pk", flat=True)
-        # Read the ID of the part's oldest entry, and that of the next older entry if there is one.
         last_and_next = list(newest_first[PART_SIZE - 1 : PART_SIZE + 1])
         has_older_entries = len(last_and_next) == 2
         if has_older_entries:
             first_id = last_and_next[0]
             return Scope(Kind.PART, end & Q(pk__gte=first_id), first_id)
-        # No entry is older than this part. If it has no upper end either, it is the whole outbox.
         has_upper_end = bool(end)
         return Scope(Kind.PART if has_upper_end else Kind.WHOLE, end)
 
@@ -196,7 +187,6 @@ class StateFilter(ChoicesFieldListFilter):
     """Counts each state separately, so that old refused entries are counted without reading the sent ones."""
 
     def get_facet_queryset(self, changelist: Any) -> dict[str, Any]:
-        """Return the counts that Django shows beside the filter's choices."""
         states = [state for state, _label in self.field.flatchoices]
         # Django looks up the count of each choice under the key "<its position>__c".
         return {f"{number}__c": changelist.count_of(state) for number, state in enumerate(states)}
@@ -221,7 +211,7 @@ def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) 
 def _near(entries: Iterable[OutboxEntry]) -> Q:
     """Return the condition for the entries that were written shortly before or after these."""
     ranges = [Q(pk__range=(entry.pk - PART_SIZE // 2, entry.pk + PART_SIZE // 2)) for entry in entries]
-    # The first condition matches nothing. Without it, no entries would give an empty Q, which matches everything.
+    # The first condition matches nothing, whereas an empty Q would match everything.
     return Q(Q(pk__in=[]), *ranges, _connector=Q.OR)
 
 

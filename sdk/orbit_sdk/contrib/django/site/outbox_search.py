@@ -1,10 +1,7 @@
 """Finds outbox entries by result ID, key or task ID without scanning the outbox.
 
-The column `task_id` has no index, because one would add work for every task. A search by task ID therefore reads
-the result ID from Orbit's tables, or uses the time that is part of the task's ID.
-
-A result ID is the task's reference. A task ID is a UUID of version 7 in hex, whose first 12 digits are the time of the
-task's creation.
+The column `task_id` has no index, because one would add work for every task. A search by task ID therefore reads the
+result ID (the task's reference) from Orbit's tables, or uses the time that is part of the task's ID.
 """
 
 import logging
@@ -28,7 +25,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.outbox.statements import by_index
 
 _log = logging.getLogger("orbit_sdk.tasks")
-_TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # It begins with the milliseconds since the epoch.
+_TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # UUIDv7: 12 digits of milliseconds since the epoch
 _CLOCK_SKEW = timedelta(seconds=1)
 # How many entries `_by_time` reads at its first and second try. The second finds an entry that waited in a backlog.
 _PROBE_SIZES = (200, 10_000)
@@ -56,8 +53,7 @@ def exact_matches(term: str) -> list[OutboxEntry]:
 
 def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
     """Find the task's entry through the result ID in Orbit's tables. Return [] if the project cannot read those."""
-    # `in_memory.orbit` is set while a test uses the in-memory Orbit, which has no tables. `is_derived` means that the
-    # option NODE derives Orbit's database from the project's.
+    # The in-memory Orbit of tests has no tables.
     nodes = [] if in_memory.orbit else [node_options(backend.options) for backend in orbit_backends().values()]
     if not any(node is not None and node.is_derived for node in nodes):
         return []
@@ -82,8 +78,7 @@ def _by_time(task_id: str) -> list[OutboxEntry]:
     if not settings.USE_TZ:
         latest = timezone.make_naive(latest)
     connection = connections[outbox.database()]
-    # `by_index` returns the table's name with an index hint. Without the hint, MariaDB can read all sent entries from
-    # the newest one back to `latest`.
+    # Without an index hint, MariaDB can read all sent entries from the newest one back to `latest`.
     table = by_index(connection, "orbit_outbox_due")
     candidates = (
         f"SELECT id, task_id FROM {table} WHERE state = 'SENT' AND next_attempt_at <= %s"

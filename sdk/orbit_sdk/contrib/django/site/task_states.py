@@ -48,8 +48,7 @@ def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[
     backend = backends.get(alias) if alias else next(iter(backends.values()), None)
     if alias and backend is None:
         raise ConfigError(f"{alias!r} is not an OrbitBackend in TASKS")
-    # `in_memory.orbit` is set while a test uses the in-memory Orbit, which has no tables. `is_derived` means that the
-    # option NODE derives Orbit's database from the project's.
+    # The in-memory Orbit of tests has no tables.
     node = None if backend is None or in_memory.orbit else node_options(backend.options)
     if node is not None and node.is_derived:
         try:
@@ -85,7 +84,6 @@ def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[T
             created_from=min(entry.created_at for entry in entries).astimezone(UTC) - CLOCK_SKEW,
             created_to=max(entry.updated_at for entry in entries).astimezone(UTC) + CLOCK_SKEW,
         )
-        # `page` here and `get` below only describe a request. `client.call` sends it.
         listing = page("/v1/tasks", TaskSummary, PAGE_LIMIT_MAX, query=period)
         for task in client.call(replace(listing, seconds_max=READ_SECONDS)).items:
             if task.task_id in missing_ids:

@@ -1,8 +1,4 @@
-"""Serves Orbit's admin site inside the project: checks the project's user, and passes the request on to a server.
-
-`urls.py` routes to these views. Each request carries a `Login`, a signed statement of who the user is. The server
-trusts it, so the user needs no account there.
-"""
+"""Serves Orbit's admin site inside the project: checks the project's user, and passes the request on to a server."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -43,7 +39,6 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
 
     `captured` takes any values that the project's own URL pattern captures. They are ignored.
     """
-    # Without `django.contrib.auth` and its middleware, the project has no user to vouch for.
     if not has_project_login() or not hasattr(request, "user"):
         return _point_to_server(request)
     if not request.user.is_authenticated:
@@ -54,7 +49,6 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
         return _notice(request, 403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
     if (admin_site := refusing_admin_site(request)) is not None:
         return _ask_to_log_in(request, _login_url_of(request, admin_site.name))
-    # `address` is the path that the browser asked for. Under ASGI, `request.path` can lack the script prefix.
     address = stripped_prefix(request) + request.path
     if not path:
         return HttpResponseRedirect(quote(address) + "admin/")

@@ -7,12 +7,8 @@ garbage collection would free such a cycle, and its timing ignores how large the
 nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
 """
 
-import gc
-import inspect
 import traceback
 from types import FrameType
-
-_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 def release_locals(*errors: BaseException, keep: BaseException | None = None) -> None:
@@ -40,11 +36,8 @@ def release_locals(*errors: BaseException, keep: BaseException | None = None) ->
 
 
 def _clear(frame: FrameType) -> bool:
-    # A suspended coroutine still needs its frame. The garbage collector tracks a frame only after it has finished.
-    if frame.f_code.co_flags & _SUSPENDABLE and not gc.is_tracked(frame):
-        return False
     try:
         frame.clear()
-    except RuntimeError:  # It is still running.
+    except RuntimeError:  # It is still running, or suspended.
         return False
     return True

@@ -1,10 +1,9 @@
 """Sends the tasks of an App through the outbox of a Django project (`Config(outbox=True)`).
 
 `orbit_sdk.app` does not depend on Django, so `apps.py` registers the class `OutboxHandle` as its `OutboxWriter`.
-`orbit_sdk.app.sending` then calls the class methods and static methods, to write and find tasks.
 
-The instances are the handles that the caller gets. A handle reads the task's outbox entry until a relay has sent it,
-and then asks Orbit, as its base class does. It must also work after a relay has *pruned* (deleted) the sent entry.
+The instances are the handles that callers get. A handle reads the task's entry until a relay has sent it, and then asks
+Orbit. It must also work after the entry is pruned.
 """
 
 from collections.abc import Callable, Sequence
@@ -51,8 +50,7 @@ class OutboxHandle(TaskHandle[Any]):
         self._deduplicated = deduplicated
         self._app = app
         self.reference = reference
-        # No entry is pruned sooner than SHORTEST_PERIOD. Before this time, a missing entry therefore means that its
-        # transaction has yet to commit, and the handle keeps waiting for it.
+        # Before this time, a missing entry cannot have been pruned, so its transaction has yet to commit.
         self._prunable_at = datetime.now(UTC) + SHORTEST_PERIOD
 
     @classmethod
@@ -132,10 +130,7 @@ class OutboxHandle(TaskHandle[Any]):
             return super().get(seconds_left)
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
-        """Return the Orbit task ID and the remainder of `timeout`, once the task has been sent.
-
-        A missing entry may have been pruned, so Orbit is asked for the task in that case.
-        """
+        """Like `outbox.wait_until_sent`, but ask Orbit if the entry is missing, because it may have been pruned."""
         if outbox.find(self.reference) is None:
             try:
                 return self._reader().task(self.reference).task_id, timeout
@@ -146,27 +141,20 @@ class OutboxHandle(TaskHandle[Any]):
 
     @property
     def _client(self) -> OrbitClient:
-        """The project's client, unless the App was given a client or credentials in code."""
         if self._app.has_own_client:
             return self._app.client
         return self.project_client() or self._app.client
 
     def _reader(self) -> TaskReader:
-        """Return the object through which the base class reads the task.
-
-        It is the reader of the project's main backend, unless the App has its own client.
-        """
         if self._app.has_own_client:
             return super()._reader()
         main_backend = next(iter(orbit_backends().values()), None)
         return super()._reader() if main_backend is None else main_backend.reader
 
     def _control(self) -> Control:
-        """Return the object to which the base class passes cancels and signals. It stores them in the outbox."""
         return OutboxControl(self.reference, lambda: self._client, destination_of(None))
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
-        """Run the blocking part of the base class's async methods."""
         return await self.in_database_thread(function)
 
 

@@ -1,14 +1,4 @@
-"""Writes many submissions to the outbox with few statements, all or none.
-
-Saving a model instance for each call of a bulk enqueue would be slow, so `add_many` inserts with plain SQL:
-
-1. It reads the entries that already have one of the idempotency keys.
-2. It inserts the other entries. If a concurrent transaction takes a key meanwhile, it inserts them one by one.
-3. It checks that each key that was taken stands for the same call, and raises OutboxConflict otherwise.
-
-`add_new` uses the same INSERT for a single `enqueue()`. The argument `alias` names a database, and `backend` an alias
-in TASKS.
-"""
+"""Writes many submissions to the outbox, all or none. It uses plain SQL, because model instances would be slow."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -44,27 +34,22 @@ _COLUMNS = (
     *EntryKeys._fields,
     *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
 )
-# The values for `_COLUMNS`. The columns from "state" on are the same in every new entry, so they are constants.
 _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
 
 
 class NewEntry(NamedTuple):
     """An entry to write. `is_new` is true for a generated key, which cannot be in the outbox yet."""
 
-    key: str  # the idempotency key
+    key: str
     is_new: bool
-    request: str  # the submission as JSON
+    request: str
     priority: int
-    keys: EntryKeys = NO_KEYS  # the columns `fairness_hash` and `burst` (the debounce group); unrelated to `key`
+    keys: EntryKeys = NO_KEYS  # the grouping columns
     due_at: datetime | None = None  # by default, the time of the write
 
 
 class Written(NamedTuple):
-    """The result of `add_many`.
-
-    `created_at` is the time of the new entries. For each call, `earlier` has the entry that already had its key, or
-    None.
-    """
+    """The time of the new entries and, for each call, the entry that already had its key or None."""
 
     created_at: datetime
     earlier: list[OutboxEntry | None]
@@ -96,9 +81,8 @@ def add_many(
 ) -> Written:
     """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
 
-    A key that is already taken is a conflict unless it stands for the same call. One call can be encoded in several
-    ways, so `other_forms(index)` returns the equivalent submissions for `entries[index]`. Options that come from the
-    task's `definition` may differ too, because a deploy may have changed them.
+    A key that is taken must stand for the same call (see `outbox.require_same_call`). `other_forms(index)` returns the
+    other forms of `entries[index]`.
     """
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
@@ -115,13 +99,13 @@ def add_many(
         for index, entry in enumerate(entries):
             existing = existing_by_key.get(entry.key)
             repeats_key_in_batch = first_with_key[entry.key] is not entry
-            if existing is None and repeats_key_in_batch:  # It is compared with the batch's first call with that key.
+            if existing is None and repeats_key_in_batch:
                 existing = _model(first_with_key[entry.key], destination, now)
             if existing is not None:
                 try:
                     _require_same_call(existing, _model(entry, destination, now), index, other_forms, definition)
                 except outbox.OutboxConflict as conflict:
-                    prefix_call_index(conflict, index)  # The message now says which call conflicts.
+                    prefix_call_index(conflict, index)
                     raise
             earlier.append(existing)
     if to_insert:
@@ -146,10 +130,7 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
 
 
 def _add_related_rows(inserted: Sequence[NewEntry], alias: str) -> None:
-    """Write the rows that sensitive entries, tagged entries and those in sequences need in other tables.
-
-    The rows contain the entries' IDs, so these entries are read back.
-    """
+    """Write the entries' rows in other tables. They contain the entries' IDs, so the entries are read back."""
     sensitive_keys = [entry.key for entry in inserted if is_sensitive(entry.request)]
     if sensitive_keys:
         outbox.schedule_erasures(_stored(sensitive_keys, alias).values(), alias)
@@ -168,7 +149,6 @@ def _require_same_call(
     other_forms: Callable[[int], Sequence[SubmitTask]],
     definition: Definition | None,
 ) -> None:
-    """Raise OutboxConflict unless `existing` is the same call as `entry`, in any of that call's forms."""
     try:
         outbox.require_same(existing, entry)
     except outbox.OutboxConflict as conflict:
@@ -178,9 +158,8 @@ def _require_same_call(
 
 
 def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
-    """Return the stored entries that have these keys, by key."""
     if keys:
-        outbox.begin_writing(alias)  # On SQLite, a transaction that reads first cannot wait for the write lock.
+        outbox.begin_writing(alias)
     entry_by_key: dict[str, OutboxEntry] = {}
     for first in range(0, len(keys), KEYS_PER_QUERY):
         digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
@@ -191,10 +170,7 @@ def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
 def _insert_unless_taken(
     entries: Sequence[NewEntry], alias: str, destination: str, now: datetime
 ) -> dict[str, OutboxEntry]:
-    """Insert the entries, except those whose keys another transaction takes meanwhile.
-
-    Return the entries of those other transactions, by key.
-    """
+    """Insert the entries, except those whose keys other transactions take meanwhile. Return theirs, by key."""
     if all(entry.is_new for entry in entries):
         _insert(entries, alias, destination, now)
         return {}
@@ -204,11 +180,11 @@ def _insert_unless_taken(
     try:
         with transaction.atomic(using=alias):
             _insert(ordered, alias, destination, now)
-    except IntegrityError:  # Another transaction has one of the keys, so the entries are inserted one by one.
+    except IntegrityError:  # Another transaction has one of the keys.
         models = [_model(entry, destination, now) for entry in ordered]
         for model in models:
             stored = outbox.get_or_insert(model, alias)
-            if stored is not model:  # Otherwise `get_or_insert` has inserted the model.
+            if stored is not model:
                 rival_by_key[model.key] = stored
     if ordered is not entries:
         _number_in_order_of_calls(
@@ -220,13 +196,8 @@ def _insert_unless_taken(
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
     """Sort the entries by the digests of their keys, so that transactions that insert the same keys do not deadlock.
 
-    Without a common order, one transaction could insert A and wait for B, while another inserts B and waits for A.
-
-    After sorting, the rows' IDs no longer follow the order of the calls. Relays send entries by due time, so the
-    entries get due times that are a microsecond apart, in the order of the calls.
-
-    Within a sequence, relays go by ID instead. All calls of a sequence are therefore sorted by its sequence key. The
-    sort is stable, so they stay in order.
+    Relays send entries by due time, so due times that are a microsecond apart preserve the order of the calls. Within a
+    sequence, relays go by ID instead. Its calls are therefore sorted by the sequence key, and the sort is stable.
     """
     with_due_times = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
@@ -246,7 +217,6 @@ def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None
 
 
 def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
-    """Insert the entries with plain SQL. With `bulk_create`, preparing model instances would take most of the time."""
     connection = connections[alias]
     moment = connection.ops.adapt_datetimefield_value(now)
     traceparent = current_traceparent()
@@ -291,12 +261,10 @@ def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
 
 
 def _model(entry: NewEntry, destination: str, now: datetime) -> OutboxEntry:
-    """Return the entry as an unsaved model instance."""
     model = outbox.new_entry(entry.key, entry.request, entry.priority, destination, now, entry.keys)
     model.next_attempt_at = entry.due_at or now
     return model
 
 
 def _size(text: str) -> int:
-    """Return the length of the text in UTF-8, in bytes."""
     return len(text) if text.isascii() else len(text.encode())

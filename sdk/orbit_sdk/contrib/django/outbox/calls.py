@@ -1,7 +1,7 @@
 """Writes the calls of Django tasks, App tasks and flows to the outbox, in the current transaction.
 
-`backend` is the alias in TASKS whose relay sends them, by default the main one. A call that repeats an idempotency key
-gets the earlier entry if it is the same call (see `orbit_sdk.tasks.repeated_calls`), and otherwise OutboxConflict.
+A call that repeats a key gets the earlier entry if it is the same call (see `orbit_sdk.tasks.repeated_calls`), and
+otherwise OutboxConflict.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,7 @@
 """Stores the cancels of several tasks with three statements, in the caller's transaction.
 
-A caller first reads the tasks' outbox entries with `find_entries`, and passes them to `store`. That function marks the
-unsent entries as canceled, so that relays send them as tombstones. It also inserts a cancel command for each task. Even
-an unsent entry needs a command, because a relay may be sending it at this moment.
+Relays send canceled entries as tombstones. Even an unsent entry needs a cancel command, because a relay may be sending
+it at this moment.
 
 Callers pass at most `CANCELS_MAX` (`shared/outbox/commands.py`) tasks at a time.
 """
@@ -22,8 +21,7 @@ from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
 from orbit_sdk.shared.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 
-# Announces new commands, because the plain SQL of `store` sends no `post_save`. `atomic/holds.py` receives it. The
-# sender is the connection, and the arguments are the commands' `references` and `created_at`.
+# Tells `atomic/holds.py` of new commands, because the plain SQL of `store` sends no `post_save`.
 stored = Signal()
 
 
@@ -37,15 +35,11 @@ class Entry(NamedTuple):
 
 
 def find_entries(references: Collection[str]) -> dict[str, Entry]:
-    """Return the entries that exist, by reference.
-
-    This is a search for prefixes of `key_digest`. Each database engine needs its own form of it to use the index.
-    """
+    """Return the entries that exist, by reference. Each engine needs its own prefix search to use the index."""
     if not references:
         return {}
     connection = connections[entries.database()]
-    # A reference is the first 32 digits of `key_digest`. The letter g follows every hexadecimal digit, so the range
-    # from a reference to that reference plus g contains exactly the digests that begin with it.
+    # The letter g follows every hexadecimal digit, so it ends the range of digests that begin with a reference.
     select = f"SELECT SUBSTR(key_digest, 1, 32), id, state, destination, task_id FROM {ENTRY_TABLE} WHERE "
     values: list[Any]
     if connection.vendor == "postgresql":
@@ -84,13 +78,11 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
             rows.append((reference, None, destination))
         else:
             rows.append((reference, entry.pk, entry.destination))
-    # All commands of one transaction get the same due time, so that relays see them as a group.
     due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
     shared_values = (encode_text(reason), due_at, now)
     with connection.cursor() as cursor:
         if unsent_ids:
-            # `by_index` gives the entries' table with a hint to use the primary key. IS TRUE keeps the planner from
-            # choosing an index by state instead.
+            # IS TRUE keeps the planner from preferring an index by state to the primary key.
             cursor.execute(
                 f"UPDATE {by_index(connection, 'PRIMARY')}"
                 " SET state = 'PENDING', canceled_at = %s, updated_at = %s, error_code = '', error_message = ''"

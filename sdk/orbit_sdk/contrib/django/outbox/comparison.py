@@ -21,12 +21,11 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
     if stored == request:
         return []
     try:
-        # The stored payload of a sensitive request may have been replaced with its digest. `erased` does the same to
-        # both requests, and leaves those that are not sensitive as they are.
+        # A stored sensitive payload may have been replaced with its digest, so `erased` does that to both.
         both = [decode(erased(text), numbers=Numbers.LITERAL) for text in (stored, request)]
         if not all(isinstance(members, dict) for members in both):
             return [_WHOLE_REQUEST]
-        policy = policy_of(destination)  # the namespace's priority policy, or None if this process does not know it
+        policy = policy_of(destination)  # None if this process does not know it
         first = _canonical_members(both[0], policy)
         second = _canonical_members(both[1], policy)
     except InvalidJson:  # A damaged entry equals no valid request.
@@ -60,7 +59,6 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
 
 
 def _complete_retry(retry: Any) -> Any:
-    """Return a request's retry policy with Orbit's defaults filled in."""
     if not isinstance(retry, dict):
         return retry
     if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):

@@ -1,6 +1,6 @@
 """Cancels and signals a task through the project's database, so that the request commits with the transaction.
 
-A task without an outbox entry counts as sent: it was submitted directly, or a relay has since deleted its entry.
+A task without an entry counts as sent: it was submitted directly, or its entry was pruned.
 """
 
 import logging
@@ -29,13 +29,12 @@ _log = logging.getLogger("orbit_sdk.outbox")
 
 
 class OutboxControl:
-    """Cancels and signals one task, for the methods of its result or handle. It implements `Control`.
+    """Implements `Control` for one task's result or handle.
 
-    Each request is stored as a command that a relay delivers. If there is no open transaction and Orbit has the task,
-    the command is also delivered at once, so that the caller gets Orbit's answer.
+    Each request is stored as a command. If there is no open transaction and Orbit has the task, the command is also
+    delivered at once, so that the caller gets Orbit's answer.
 
-    `client` returns the client for that delivery. It is called only when needed, because a web process may have no
-    credentials.
+    `client` is called only for that delivery, because a web process may have no credentials.
     """
 
     def __init__(self, reference: str, client: Callable[[], OrbitClient], destination: str = MAIN) -> None:
@@ -51,7 +50,7 @@ class OutboxControl:
             payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=children is None)
         is_autocommit = self._is_autocommit()  # The answer would always be false inside the block below.
         with transaction.atomic(using=self._alias):
-            entries.begin_writing(self._alias)  # On SQLite, this takes the write lock before the first read.
+            entries.begin_writing(self._alias)
             entry = self._entry_to_cancel()
             needs_relay = not is_autocommit or _is_unsent(entry)
             if needs_relay:
@@ -95,7 +94,6 @@ class OutboxControl:
         return not connection.in_atomic_block and connection.get_autocommit()
 
     def _entry_to_cancel(self) -> cancels.Entry | None:
-        """Return the task's outbox entry, or None if it has none."""
         by_reference = cancels.find_entries([self._reference])
         if not by_reference:
             # On MySQL, the entry may be newer than this transaction's snapshot. An UPDATE still finds such a row, and
@@ -120,7 +118,6 @@ class OutboxControl:
         return None
 
     def _store(self, entry: OutboxEntry | cancels.Entry | None, **fields: str) -> OutboxCommand:
-        """Insert a command for this task."""
         now = timezone.now()
         return OutboxCommand.objects.using(self._alias).create(
             reference=self._reference,
@@ -132,10 +129,10 @@ class OutboxControl:
         )
 
     def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
-        """Deliver the command if possible, and return the task if it was a cancel. Raises Orbit's refusal.
+        """Deliver the command if possible, and return the task if it was a cancel. Raises Orbit's final refusal.
 
-        It returns None and leaves the command to a relay if the command is uncommitted, if the task's entry or an
-        earlier command must be sent first, or if the delivery fails in a way that may be temporary.
+        The command is left to a relay if it is uncommitted, if an earlier row must be sent first, or if a failure may
+        be temporary.
         """
         if not self._is_autocommit() or _is_unsent(entry) or self._has_pending_before(command):
             wake_relay_on_commit(self._alias, command.destination)

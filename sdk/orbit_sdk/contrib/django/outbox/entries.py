@@ -1,15 +1,4 @@
-"""Writes, finds and retries outbox entries. An entry is the row that stores one submission for a relay to send.
-
-The backend and the App handles call this module in the caller's transaction. It has four parts:
-
-1. Writing. `get_or_add` stores the submission as JSON (the *request*) under an idempotency key (the *key*).
-2. Repeated keys. If the key is taken, `require_same` and `require_same_call` tell a repeated call from a conflict.
-3. Reading. `find` looks an entry up by its reference, which is the start of the key's digest, and `wait_until_sent`
-   waits for a relay to send it.
-4. Resending. `retry` makes an entry pending again after Orbit has refused it.
-
-The arguments `alias` and `using` name a database, and `backend` an alias in TASKS.
-"""
+"""Writes, finds and retries outbox entries, in the caller's transaction."""
 
 import hashlib
 import time
@@ -51,7 +40,6 @@ from orbit_sdk.tasks.submission_rules import check_request
 CANCELED_MESSAGE = "The task was canceled before it left the outbox."
 # The HTTP status for each code of a refusal, because an entry does not store it. Any other code gets 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
-# What a pending entry waits for, by the code of its last error. A WaitTimeout reports it.
 _WAITS_FOR_BY_CODE = {
     "QUEUE_FULL": "room in its queue",
     "APPLICATION_FULL": "room in its application's quota",
@@ -92,17 +80,15 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
 
 
 def new_key() -> str:
-    """Generate a key for a call that has none."""
     return new_outbox_key()
 
 
 def add(
     key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
 ) -> OutboxEntry:
-    """Write a submission to the outbox, in the current transaction if there is one.
+    """Write a submission, in the current transaction if there is one. Raises InvalidRequest or OutboxConflict.
 
-    Set `is_new` only if the key has never been used. `backend` is the TASKS alias whose relay sends the entry. Raises
-    InvalidRequest or OutboxConflict.
+    Set `is_new` only if the key has never been used.
     """
     return get_or_add(key, task, using=using, is_new=is_new, backend=backend)[0]
 
@@ -132,7 +118,6 @@ def get_or_add(
 
 
 def _add_related_rows(entry: OutboxEntry, task: SubmitTask, alias: str) -> None:
-    """Write the rows that a new entry needs in other tables if it is sensitive, tagged or in a sequence."""
     if task.sensitive:
         schedule_erasures([entry], alias)
     if task.tags:
@@ -161,7 +146,6 @@ def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
 def new_entry(
     key: str, request: str, priority: int, destination: str, now: datetime, keys: EntryKeys = NO_KEYS
 ) -> OutboxEntry:
-    """Build an unsaved entry that is due at `now`."""
     return OutboxEntry(
         key=key,
         key_digest=digest_of(key),
@@ -191,11 +175,8 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
     """Raise OutboxConflict unless the stored entry is the same call as one of `forms`.
 
-    One call can be encoded in several ways, for example by different releases. `forms` has these submissions, beginning
-    with the call as it was made now.
-
-    `definition` says which options the call has set itself. The other options come from the task's decorator, and may
-    differ, because a deploy may have changed the decorator since the entry was written.
+    `forms` has the ways to encode the call, for example those of different releases, beginning with the current one.
+    Options that come from the task's `definition` may differ, because a deploy may have changed the decorator.
     """
     differences = []
     for task in forms:
@@ -207,18 +188,16 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
 
 
 def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
-    """Choose the request's members that an OutboxConflict names: those of the comparison that came closest.
+    """Return the members that an OutboxConflict names: those of the comparison that came closest.
 
     `differences` has the members that differ in each comparison, beginning with the exact one.
     """
     closest = min(differences, key=len)
     causes = set(closest)
-    # `explains` says whether the named members come from the task's definition, and not from the call.
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
     if "payload" in causes and call_has_other_priority:
-        # A Django task's priority is also in its payload. The closest comparison may see it differ only there, but
-        # the error should name the priority too.
+        # The closest comparison may see a Django task's priority differ only in the payload.
         causes.add("priority")
     return sorted(causes)
 
@@ -231,10 +210,7 @@ def _conflict(stored: OutboxEntry, different: list[str]) -> OutboxConflict:
 
 
 def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition | None) -> Iterator[list[str]]:
-    """Yield the members in which the entry differs from `task`, once for each way to compare the two.
-
-    The first comparison is exact. The others ignore what the task's definition has set.
-    """
+    """Yield the members that differ: first in an exact comparison, then ignoring what the definition has set."""
     yield different_members(stored.request, encode_request(task), stored.destination)
     if definition is None:
         return
@@ -256,11 +232,10 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
 
 
 def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
-    """Return copies of `task` that have the priority of the `original` call, so that the two can be compared.
+    """Return copies of `task` that have the priority of the `original` call, for a comparison.
 
-    A Django task has its priority twice: Orbit's priority is in the submission, and Django's is in the payload. A
-    deploy that changes the priority in the decorator therefore changes the payload too, which must not count as a
-    conflict.
+    Django's priority is in the payload. A deploy that changes it in the decorator therefore changes the payload too,
+    which must not count as a conflict.
     """
     if "priority" not in task.payload:  # It is not a Django task.
         return [task]
@@ -270,8 +245,7 @@ def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Defini
     elif isinstance(original.payload, dict):
         priorities = [original.payload.get("priority")]
     else:
-        # The original payload was sensitive, and only its digest is left. So try each of Django's priorities that
-        # could have led to the original's priority in Orbit.
+        # Only the digest of the sensitive payload is left, so try each Django priority that fits Orbit's.
         priorities = [priority for priority in range(-100, 101) if original.priority in possible_levels(priority)]
     return [
         replace(task, priority=original.priority, payload={**task.payload, "priority": priority})
@@ -293,8 +267,7 @@ def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
     """
     vendor = connections[alias].vendor
     same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
-    # On SQLite, a transaction that has read does not wait for another writer: it fails with "database is locked".
-    # There, the insert therefore comes first.
+    # On SQLite, the insert comes first: a transaction that has read fails instead of waiting for another writer.
     if vendor != "sqlite":
         stored = same_key.first()
         if stored is not None:
@@ -337,7 +310,6 @@ def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
 
 
 def find(reference: str) -> OutboxEntry | None:
-    """Return the entry whose key has this reference (see `reference_of`), or None."""
     # Not first(): its ORDER BY id could make the planner scan the primary key.
     return next(iter(with_reference(reference)), None)
 
@@ -349,11 +321,9 @@ def superseded_by(reference: str) -> str | None:
 
 
 def with_reference(reference: str) -> QuerySet[OutboxEntry]:
-    """Return a query for the entry whose key has this reference."""
     alias = database()
     # Each engine needs its own form of this prefix search to use an index. A range is safe only on SQLite, because it
-    # depends on the collation: in Danish, "aa" sorts after "z".
-    # The letter g follows every hexadecimal digit, so it ends the range of digests that begin with the reference.
+    # depends on the collation: in Danish, "aa" sorts after "z". The letter g follows every hexadecimal digit.
     if connections[alias].vendor == "sqlite":  # compares bytes, and has no index for LIKE
         has_prefix = {"key_digest__gte": reference, "key_digest__lt": f"{reference}g"}
     elif connections[alias].vendor == "mysql":  # `startswith` is LIKE BINARY, which cannot use the index
@@ -415,7 +385,6 @@ def canceled_message(entry: OutboxEntry) -> str:
 
 
 def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
-    """Build the error for a wait that ended before the entry was sent. It says what the entry waits for."""
     if entry is None:
         commit = "the commit of its transaction, which may have been rolled back"
         return WaitTimeout(reference, "not in the outbox", seconds, held_back_by="COMMIT", waits_for=commit)
@@ -444,7 +413,6 @@ def retry(entry: OutboxEntry) -> bool:
 
 
 def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
-    """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
     refused = resendable(entries)
     count = refused.update(
@@ -482,5 +450,4 @@ def decode_request(text: str) -> SubmitTask:
 
 
 def digest_of(key: str) -> str:
-    """Return the value of the column `key_digest`, by which an entry's idempotency key is looked up."""
     return hashlib.sha256(key.encode()).hexdigest()

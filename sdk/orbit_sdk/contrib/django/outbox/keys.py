@@ -35,7 +35,6 @@ def keys_of(task: SubmitTask) -> EntryKeys:
 
 
 def _hash(name: str, bits: int) -> int:
-    """Return a hash of the name that fits into `bits` bits."""
     return int(_digest(name), 16) % (1 << bits)
 
 

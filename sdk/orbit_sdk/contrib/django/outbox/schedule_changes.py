@@ -1,4 +1,4 @@
-"""Stores the change of a schedule in the current transaction, as a command that a relay delivers."""
+"""Stores the change of a schedule as a command, in the current transaction."""
 
 import json
 
@@ -12,10 +12,10 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
 def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
-    """Store the change as a command. Raises InvalidRequest.
+    """Store the change. Raises InvalidRequest.
 
-    `name` identifies the schedule without its task's name, so that changes stay in order when the task is renamed.
-    `change.name` is the name that the schedule has in Orbit.
+    Unlike `change.name`, the schedule's name in Orbit, `name` lacks the task's name, so that changes stay in order when
+    the task is renamed.
     """
     alias, destination, now = entries.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else entries.encode_request(change.task)

@@ -3,10 +3,8 @@
 It stores a cancel for each task that has the tag now, in the outbox or in Orbit. Tasks that get the tag later are thus
 unaffected, without any comparison of times.
 
-Most of this module serves one exception. Canceling a task can enqueue its follow-up task (`on_failure` or
-`on_settled`), which inherits the tag. If the cancel is then repeated, it would cancel that follow-up too. So the
-follow-ups of canceled tasks are spared. A follow-up's idempotency key contains the ID of the task that caused it. This
-module reads that key from the follow-up's outbox entry.
+The follow-up tasks of canceled tasks are spared. They inherit the tag, so a repeated cancel would otherwise cancel them
+too. The key of a follow-up's entry contains the ID of the task that caused it.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -37,7 +35,7 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
     """Store a cancel for each task with the tag and for its descendants, in the caller's transaction."""
     alias = entries.database()
     with transaction.atomic(using=alias):
-        entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
+        entries.begin_writing(alias)
         targets = _find_targets(reader, tag, destination)
         payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
         for first in range(0, len(targets), CANCELS_MAX):
@@ -51,7 +49,7 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
     unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
     parent_id_by_task = reader.cancelable_with_tag(tag)  # The parent's ID is None for a task that is not a child.
 
-    calls = [(key, "") for key in unsent_keys]  # pairs of a key and a task ID, which an unsent entry lacks
+    calls = [(key, "") for key in unsent_keys]
     calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
     relevant_ids = {*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
     spared_ids = _caused_by_cancels(reader, tag, calls=calls, among=relevant_ids)
@@ -70,7 +68,6 @@ def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str],
     """Return the keys of the entries that can be canceled, and the entries by reference, oldest first."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & (Q(canceled_at=None) | Q(error_code=CANCEL_REFUSED))
-    # CURRENT limits the search to pending and refused entries that no newer debounced call has replaced.
     rows = sorted(tagged_entries.columns(CURRENT, is_cancelable, "pk", "key", "state"))
     by_reference = {entries.reference_of(key): cancels.Entry(pk, state, destination, "") for pk, key, state in rows}
     return [key for _, key, _ in rows], by_reference
@@ -83,12 +80,9 @@ def _sent_follow_ups(
     destination: str,
     parent_id_by_task: Mapping[str, str | None],
 ) -> list[tuple[str, str]]:
-    """Return the key and the task ID of the entries that may be follow-ups among the tasks to cancel in Orbit.
+    """Return the key and the task ID of every follow-up among these tasks and their parents, and possibly of others.
 
-    The result includes every follow-up among those tasks and their parents, and may include other entries.
-
-    Usually it searches all entries with the tag for the keys of follow-ups. If the tag has many entries but only a few
-    tasks are unfinished, it is cheaper to look up the entry of each task.
+    If the tag has many entries but few unfinished tasks, it is cheaper to look up each task's entry than to search all.
     """
     # Child tasks bypass the outbox, so only the top of a tree can have an entry. That is either a task without a
     # parent, or a parent that is not among the tasks to cancel, for example because it has finished.

@@ -1,8 +1,4 @@
-"""Indexes outbox entries by their tags, so that a search or a cancel by tag finds them.
-
-The index is the table `OutboxTag`. It stores a short hash of each tag, which `reference_of` computes. A *request* is an
-entry's submission as JSON, and `alias` names a database.
-"""
+"""Indexes outbox entries by short hashes of their tags, so that a search or a cancel by tag finds them."""
 
 from collections.abc import Iterable
 

@@ -1,11 +1,10 @@
 """Finds the unsent entries that have a tag, for a search or a cancel by tag.
 
-There is an index of entries by tag and one by state, but none by both, and either set can be large. A tag may have a
-million sent entries while ten entries are unsent, or ten entries while a million are unsent. The search therefore reads
-growing parts of both indexes in turn, and stops when one of them ends. It costs about as much as the smaller set.
+There is an index of entries by tag and one by state, but none by both, and either set can be large. The search
+therefore reads growing parts of both indexes in turn, and stops when one of them ends. It costs about as much as the
+smaller set.
 
-A caller passes the `condition` that the entries must meet, and the `ranges` of the index by state in which they lie.
-`ranges` is one of the two constants below, and must contain every entry that meets the condition.
+The argument `ranges` is CURRENT or REFUSED_OR_SUPERSEDED, and must contain every entry that meets `condition`.
 """
 
 from collections.abc import Iterator
@@ -23,8 +22,8 @@ FIRST_ROWS = 50  # how many rows the first read of each index takes
 GROWTH = 4  # Each further read takes this many times as many.
 IDS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
 
-# Ranges of `orbit_outbox_by_key`, the index by state. An entry is superseded if a newer debounced call has replaced it.
-# It is then REFUSED, and has the lowest hash, BEFORE_ALL_KEYS. CURRENT has all unsent entries that are not superseded.
+# Ranges of `orbit_outbox_by_key`, the index by state. A superseded entry is REFUSED, and has the lowest hash,
+# BEFORE_ALL_KEYS. CURRENT has all other unsent entries.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -48,7 +47,6 @@ class UnsentEntries:
             yield from batch.order_by("-pk")
 
     def columns(self, ranges: tuple[Q, ...], condition: Q, *columns: str) -> Iterator[tuple[Any, ...]]:
-        """Yield these columns of all entries that meet the condition."""
         for batch in self._batches(ranges, condition, None, IDS_PER_QUERY):
             yield from batch.values_list(*columns)
 
@@ -64,16 +62,12 @@ class UnsentEntries:
             yield matching.filter(pk__in=batch)
 
     def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
-        """Yield the IDs of the tag's unsent entries below the ID `before`, newest first.
-
-        They are candidates, to which the caller still applies its condition.
-        """
+        """Yield the IDs of the tag's unsent entries below the ID `before`, newest first."""
         count = FIRST_ROWS
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
-            # First the next part of the tag's entries, and then equally many rows of the index by state.
             yield from (entry_id for entry_id, state in tagged if state in (OutboxState.PENDING, OutboxState.REFUSED))
-            if len(tagged) < count:  # The tag has no further entries.
+            if len(tagged) < count:
                 return
             before, _state = tagged[-1]
             unsent = [row for index_range in ranges for row in self._in_range(index_range)[:count]]
@@ -84,7 +78,6 @@ class UnsentEntries:
             tagged = self._tagged_before(before, count)
 
     def _tagged_before(self, before: int | None, count: int) -> list[tuple[int, str | None]]:
-        """Return the ID and the state of the tag's newest `count` entries below the ID `before`."""
         rows = self._tag_rows if before is None else self._tag_rows.filter(entry_id__lt=before)
         state = Subquery(self._entries.filter(pk=OuterRef("entry_id")).values("state"))
         return list(rows.order_by("-entry_id").values_list("entry_id", state)[:count])
@@ -98,5 +91,4 @@ class UnsentEntries:
 
     def has_more_entries_than(self, count: int) -> bool:
         """Return whether the tag has more than `count` entries, including the sent ones."""
-        # If the first read was not full, the tag has only a few entries, and no query is needed.
         return len(self._newest) == FIRST_ROWS and self._tag_rows.order_by("-entry_id")[count:].exists()

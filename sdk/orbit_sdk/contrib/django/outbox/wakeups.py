@@ -2,9 +2,7 @@
 
 A datagram reaches a relay on the same machine. On PostgreSQL, a notification also reaches one on another machine. After
 a notification, a process skips further ones for a short time, its *silence*, during which the relay polls. The silence
-is longer while the process commits a stream of entries. `relay.listening` is the receiving side.
-
-This module also gives the outbox commands of one transaction a common due time.
+is longer during a stream of entries. `relay.listening` is the receiving side.
 """
 
 import hashlib
@@ -29,7 +27,7 @@ _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload that announces the longer silence
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
-# By database alias and destination, the object that keeps track of this process's silence.
+# This process's silences, by database alias and destination.
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
 # For each connection, the destinations that it has written to and not yet notified.
 _to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()
@@ -56,7 +54,7 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
     in_memory.note_outbox_entry()  # This matters only in tests that use an in-memory Orbit.
     connection = connections[using]
     notifies = uses_notifications(connection)
-    # IS_SUPPORTED says whether this platform has the datagrams, which only Linux does.
+    # Only Linux has the datagrams.
     can_reach_relay = IS_SUPPORTED or notifies
     if not can_reach_relay or not runs_commit_hooks(connection):
         return
@@ -73,7 +71,7 @@ def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
     """
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
-    # A session is idle if it is outside a transaction. Inside one, NOTIFY would wait for the next commit.
+    # Inside a transaction, NOTIFY would wait for the next commit.
     if destination in _to_notify.get(connection, ()) and notifications.is_idle(connection.connection):
         _to_notify[connection].discard(destination)
         _notify(connection, destination)
@@ -87,7 +85,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
     session = connection.connection
     throttle = _throttles[connection.alias, destination]
     silence_seconds = throttle.admit()
-    if silence_seconds is None:  # The silence after the previous notification has not ended.
+    if silence_seconds is None:
         return
     payload = STREAM if silence_seconds > notifications.LONE_SECONDS else ""
     try:
@@ -118,7 +116,6 @@ def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
 
 
 def channel_of(destination: str) -> str:
-    """Return the PostgreSQL channel on which a destination's relay listens."""
     return f"orbit_outbox_{hashlib.sha256(destination.encode()).hexdigest()[:8]}"
 
 
@@ -129,8 +126,6 @@ def address_of(database: Mapping[str, Any], destination: str) -> bytes:
 
 
 class WakeUps(Listener):
-    """Listens for the wake-ups of one database alias and destination."""
-
     def __init__(self, using: str, destination: str) -> None:
         super().__init__(address_of(connections[using].settings_dict, destination))
         self.listen()

@@ -1,17 +1,10 @@
 """Waits between a relay's rounds until a new entry is announced, and judges whether announcements are reliable.
 
-A process that commits an entry *announces* it in two ways (see `outbox.wakeups`). It sends a datagram, the *wake-up*,
-which reaches only a relay on the same machine. On PostgreSQL it also sends a *notification* with NOTIFY. The base class
-`WakeUps` receives the wake-ups, and this module adds the notifications.
+Entries that are committed during a sender's silence (see `outbox.wakeups`) go unannounced, so a round that begins
+during a silence is always followed by another.
 
-After a notification, the sender skips further ones for a short time, its *silence*. Entries that are committed in that
-time go unannounced, so a round that begins during a silence is always followed by another.
-
-While every entry is announced, the relay can poll less often. But some writer may not notify, such as one that dies
-after its commit. If a poll finds an entry that nothing has announced, the entry counts as *missed*, and the relay polls
-at the usual rate for the next DISTRUST_SECONDS.
-
-With several instances, only the relay that holds a shared lease polls the outbox and listens for notifications.
+While every entry is announced, the relay can poll less often. But a writer may not notify, for example if it dies after
+its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
 The relay calls `clear` before each round, `record_new_work` and `subscribe` after it, and then `wait`.
 """
@@ -38,10 +31,7 @@ OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its 
 
 
 class Announcements(WakeUps):
-    """Receives a relay's wake-ups and, while the relay holds the lease, the notifications on its connection.
-
-    Times are those of `time.monotonic()`, and minus infinity means never.
-    """
+    """Adds notifications to the wake-ups. Times are those of `time.monotonic()`, and minus infinity means never."""
 
     def __init__(self, using: str, destination: str) -> None:
         super().__init__(using, destination)
@@ -54,21 +44,17 @@ class Announcements(WakeUps):
         self._subscription: notifications.Subscription | None = None
         self._stop_socket: socket.socket | None = None  # becomes readable when the relay must stop
         self._round_began_at = self._silence_ends_at = -math.inf
-        # The times of the last two misses. If the last entry's notification arrives just after the poll, that was no
-        # miss, and `_receive` restores the earlier time.
+        # The last two misses. `_receive` takes back the last one if its notification arrives just after the poll.
         self._missed_at = self._previously_missed_at = -math.inf
         self._has_timed_out = False  # whether the last wait ended without an announcement
         self._follows_silence = False  # whether a sender may have skipped a notification during the last wait
         self._has_found_work = False  # whether a round has found new work since the subscription began
-        # Whether the relay listens for notifications, but began this round only because a wait timed out. The relay
-        # reads this, because such a round is probably empty and can often be skipped.
+        # Whether the relay listens for notifications, but began this round only because a wait timed out. Such a round
+        # is probably empty.
         self.is_poll = False
 
     def are_reliable(self) -> bool:
-        """Return whether every new entry can be expected to be announced, so that the relay may poll less often.
-
-        That needs evidence: a notification has arrived, a round has found new work, and no entry was missed recently.
-        """
+        """Return whether every new entry can be expected to be announced, so that the relay may poll less often."""
         has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
         has_missed_recently = time.monotonic() < self._missed_at + DISTRUST_SECONDS
         return has_heard and self._has_found_work and not has_missed_recently
@@ -96,7 +82,6 @@ class Announcements(WakeUps):
             self._silence_ends_at = time.monotonic()
 
     def unsubscribe(self) -> None:
-        """Stop listening for notifications, as a relay does when it no longer holds the lease."""
         if self._subscription is not None:
             self._session = self._subscription = None
             self._connection.close()  # Unlike UNLISTEN, this cannot hang.
@@ -114,18 +99,13 @@ class Announcements(WakeUps):
         self.unsubscribe()
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
-        """Wait up to `seconds` for an announcement. Return whether there is a reason to expect new entries.
-
-        A sender's silence is such a reason too, because it may hide new entries.
-        """
+        """Wait up to `seconds`. Return whether an announcement arrived, or a sender's silence may have hidden one."""
         if self._stop_socket is None:  # `watch` was not called, so only wake-ups count.
             return super().wait(seconds, stopping)
         self.listen()  # Take the socket for wake-ups, if no other relay on this machine has it.
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at
-        # Entries that are committed during a silence may go unannounced, so the wait is cut short. It ends with the
-        # silence, or GATHER_SECONDS after the last round began if that is sooner.
         if self._follows_silence:
             ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
         while not self._receive():
@@ -166,11 +146,10 @@ class Announcements(WakeUps):
             return True
         if payloads:
             received_at = self._subscription.received_at
-            # A sender that commits a stream of entries says so in the payload, and stays silent for longer.
             silence = notifications.STREAM_SECONDS if STREAM in payloads else notifications.LONE_SECONDS
             self._silence_ends_at = max(self._silence_ends_at, received_at + silence)
             was_overtaken_by_poll = received_at < self._missed_at + OVERTAKEN_SECONDS
-            if was_overtaken_by_poll:  # The last entry was not missed after all.
+            if was_overtaken_by_poll:
                 self._missed_at = self._previously_missed_at
         return bool(payloads)
 

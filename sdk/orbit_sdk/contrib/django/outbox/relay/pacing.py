@@ -1,11 +1,7 @@
-"""Decides when a relay without a backlog begins its next round, which is one pass over the outbox.
+"""Decides when a relay without a backlog begins its next round.
 
-A single entry should be sent at once, but a stream of entries should be sent in batches. So rounds are at least
-GATHER_SECONDS apart, and that pause counts from the beginning of the previous round. An entry that follows a quiet time
-does not wait.
-
-A process that commits an entry *announces* it with a message, the *wake-up*. Some wake-ups do not reach the relay, so
-it also *polls*: it begins a round when a wait has timed out.
+A single entry should be sent at once, but a stream of entries should be sent in batches. So rounds begin at least
+GATHER_SECONDS apart, and an entry that follows a quiet time does not wait. Here, a notification counts as a wake-up.
 
 The relay calls `begin_round`, and after the round either `wait_after_work` or `wait_for_work`.
 """
@@ -19,8 +15,7 @@ from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 # The longest pause while the worker has no free slot. It must be short, because it also delays urgent tasks, and tasks
 # for other workers.
 SATURATED_GATHER_SECONDS = 0.2
-# The time between polls if one relay polls for several instances. It is shorter than the usual interval, to make up for
-# the polls that the standbys do not make.
+# The holder's shorter time between polls, which makes up for the polls that the standbys do not make.
 SHARED_POLL_SECONDS = 0.05
 
 
@@ -30,7 +25,7 @@ class Pacer:
     `interval` is the usual time between polls, in seconds. The three functions say whether:
 
     - `is_saturated`: this process's worker has no free slot, so that a task could not start at once anyway.
-    - `is_shared`: other instances have relays too. Only the holder of a lease then polls, and the others stand by.
+    - `is_shared`: other instances have relays too.
     - `is_announced`: a wake-up can be expected for every entry.
     """
 
@@ -98,7 +93,6 @@ class Pacer:
             self._gather_while_saturated()
 
     def _gather_while_saturated(self) -> None:
-        """Extend the pause while the worker has no free slot for another task."""
         while True:
             seconds_left = self._left_of(SATURATED_GATHER_SECONDS)
             if not seconds_left or not self._is_saturated():
@@ -107,10 +101,6 @@ class Pacer:
                 return
 
     def _poll_seconds(self) -> float:
-        """Return the time between two polls.
-
-        Standbys do not poll, so the holder of the lease polls more often if some entries are found only by polling.
-        """
         polls_for_standbys = self._has_unannounced_work and self._is_shared()
         return min(self._interval, SHARED_POLL_SECONDS) if polls_for_standbys else self._interval
 

@@ -1,7 +1,4 @@
-"""Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.shared.outbox.relay`, with pauses.
-
-Of several instances' relays, the holder of a lease polls and the others stand by.
-"""
+"""Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.shared.outbox.relay`, with pauses."""
 
 import logging
 import math
@@ -46,8 +43,6 @@ BOOKMARK_SECONDS = 1.0  # between two updates of the bookmark
 
 
 class ProjectTable(OutboxTable):
-    """The outbox in the database `using` of this project."""
-
     def __init__(self, using: str, destination: str) -> None:
         super().__init__(lambda: connections[using], destination, lambda: timezone.now())
         self._using = using
@@ -133,13 +128,12 @@ class Relay:
             pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared, wake_ups.are_reliable)
             while not stopping.is_set():
                 try:
-                    with own_statements():  # Each statement in the block has a time limit.
+                    with own_statements():
                         if not turns.wait_for_turn(stopping):
                             self._stand_by(report)
                             continue
                         pacer.begin_round()
                         self._table.refresh_bookmark()
-                        # `is_poll`: the relay listens for notifications, and none came during its last wait.
                         is_quiet = wake_ups.is_poll and self._is_quiet()
                         result = self._skip_round() if is_quiet else self.run_once()
                         is_unreachable = self._orbit.is_unreachable and not result.sent
@@ -198,7 +192,6 @@ class Relay:
         return RoundResult()
 
     def _update_listening(self, wake_ups: Announcements, turns: Turns, result: RoundResult) -> None:
-        """Note whether the round found new work, and listen for notifications only while holding the lease."""
         if result.seen and not result.is_retry:
             wake_ups.record_new_work()
         if turns.is_holder:
@@ -207,7 +200,6 @@ class Relay:
             wake_ups.unsubscribe()
 
     def _stand_by(self, report: Callable[[RoundResult], None]) -> None:
-        """Report an empty round while another relay sends, and call `before_round` from time to time."""
         if time.monotonic() >= self._standby_check_at:
             self._before_round()
             self._standby_check_at = time.monotonic() + STANDBY_CHECK_SECONDS

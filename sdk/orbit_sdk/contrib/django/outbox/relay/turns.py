@@ -1,9 +1,7 @@
 """Decides whether this relay or that of another instance sends the outbox.
 
-Only the holder of the lease polls the outbox, and the other relays are *standbys*. A *wake-up* is a datagram that
-announces a new entry, and it reaches only the machine on which that entry was written. So if the holder runs on another
-machine, a standby that receives a lone wake-up sends the outbox itself. If wake-ups come in a stream, the standby
-leaves the entries to the holder.
+A wake-up cannot reach a holder on another machine. So a standby that receives a lone wake-up sends the outbox itself.
+It leaves a stream of entries to the holder.
 
 One relay on each machine has the socket for wake-ups. `Listener.close` leaves the socket to the others, until the next
 `Listener.wait`.
@@ -28,7 +26,7 @@ class Turns:
     def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
         self._lease = lease
         self._wake_ups = wake_ups
-        # The times of the latest wake-ups, oldest first. They are a stream if even the oldest is recent.
+        # The latest wake-ups are a stream if even the oldest is recent.
         self._woken_at = deque([-math.inf] * STREAM_WAKE_UPS, maxlen=STREAM_WAKE_UPS)
 
     @property
@@ -60,7 +58,7 @@ class Turns:
             return True
         if stopping.is_set():
             return False
-        lease.refresh(at_once=True)  # This reads the lease, and takes it if it is free or has expired.
+        lease.refresh(at_once=True)  # This takes the lease if it is free or has expired.
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:

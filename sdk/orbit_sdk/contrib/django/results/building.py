@@ -1,16 +1,8 @@
-"""Builds the results of `django.tasks`.
+"""Builds the results of `django.tasks`: for a new call, for a running attempt, and for a stored entry or task.
 
-A result has one of three sources, and this file has a part for each:
-
-1. A new call. `new_result` builds what `enqueue()` returns.
-2. A running attempt. `running_result` builds what the task and the signal receivers see in a worker.
-3. A stored call. `result_of_entry` reads an outbox entry, and `result_of_task` and `result_of_found` a task in Orbit.
-
-Django expects a result to show when and how its task was enqueued. The time is `enqueued_at`, and the options of the
-call are fields of `result.task`, which is a copy of the task. Together they are called the *enqueue values* here. The
-outbox entry has all of them. Without an entry, they are reconstructed from the task in Orbit.
-
-`task` is always a Django task. `row` is the task in Orbit, as the API returns it.
+Django expects a result to show its *enqueue values*: the time `enqueued_at`, and the call's options as fields of
+`result.task`, which is a copy of the task. The outbox entry has all of them. Without an entry, they are reconstructed
+from the task in Orbit.
 """
 
 import logging
@@ -85,7 +77,7 @@ def new_result(
     task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any], alias: str
 ) -> OrbitTaskResult:
     """Return a READY result, with the arguments as the task will receive them. Raises TypeError or ValueError."""
-    call = encoded(task, Call(list(args), dict(kwargs), task.priority))  # the call as it would be stored
+    call = encoded(task, Call(list(args), dict(kwargs), task.priority))
     return result_of_call(task, result_id, call, alias)
 
 
@@ -146,10 +138,10 @@ def running_result(alias: str, task: DjangoTask, ctx: Context, call: Call) -> Or
 def _add_enqueue_values(
     result: OrbitTaskResult, alias: str, task: DjangoTask, offered: OfferedTask, reference: str | None, now: datetime
 ) -> None:
-    """Give a running task's result the time and the options of its enqueue, which the server's offer lacks.
+    """Give a running task's result its enqueue values, which the server's offer lacks.
 
-    They cost a query and most tasks never use them, so they are usually read on first access. If the read fails, the
-    task still runs: the failure is logged, and the result has what the offer and the task's definition say.
+    They cost a query and most tasks never use them, so they are usually read on first access. A failed read is only
+    logged, and the result then has what the offer and the task's definition say.
     """
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
@@ -157,7 +149,6 @@ def _add_enqueue_values(
     # Only Orbit's task class has deferred fields. With an in-memory Orbit, a deferred read could come too late, because
     # a test may inspect the result after that Orbit and its transaction have ended.
     if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
-        # The first access to any of the deferred fields calls `read`, which then supplies all of them.
         load = DeferredRead(read, defaults)
         defer_fields(result, ["enqueued_at"], load)
         # An option that is a function computes a key from the arguments. It is not replaced with this call's key.
@@ -167,11 +158,10 @@ def _add_enqueue_values(
         _apply_enqueue_values(result, read())
 
 
-@own_statements()  # limits the time of each query
+@own_statements()
 def _read_enqueue_values(
     alias: str, task: DjangoTask, offered: OfferedTask, reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:
-    """Read the enqueue values of a running task from its outbox entry, or else from Orbit, or else use `defaults`."""
     try:
         entry = None if reference is None else find_entry(reference)
         if entry is not None:
@@ -278,7 +268,6 @@ def _result_of_row(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTas
 
 
 def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
-    """Store the tags that `result.tags` returns. A result without tags has no such key in its metadata."""
     if tags:
         result.metadata["tags"] = list(tags)
     else:
@@ -375,7 +364,7 @@ def _require_visible(backend: SendsToOrbit, result_id: str, tags: Collection[str
 def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:
     """Return a READY result for a stored payload. Raises TaskResultDoesNotExist unless it is a task of this project."""
     call = read_payload(payload) if version == VERSION else None  # Django tasks all have this handler version.
-    task = None if call is None else known_task(handler)  # None if the project defines no such task
+    task = None if call is None else known_task(handler)
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
     # Django's priority is stored in the payload, so it is unknown for a sensitive task.
@@ -385,7 +374,6 @@ def _stored_result(alias: str, result_id: str, handler: str, version: str, paylo
 
 
 def _enqueue_values_of_entry(entry: OutboxEntry) -> dict[str, Any]:
-    """Return the time and the options of the enqueue, from the outbox entry."""
     request = decode(entry.request)
     run_after = request.get("available_at")
     return {
@@ -399,7 +387,7 @@ def _enqueue_values_of_entry(entry: OutboxEntry) -> dict[str, Any]:
 
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """Return the time and the options of the enqueue, from Orbit's task, which lacks the idempotency key."""
+    """Return the enqueue values except the idempotency key, which Orbit's task lacks."""
     # Orbit does not store the call's `run_after`. A task's `available_at` begins with that value, but a retry moves it.
     # A task that is READY again after its first attempt is waiting for a retry.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
@@ -430,7 +418,6 @@ def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
 
 
 def _apply_enqueue_values(result: OrbitTaskResult, values: dict[str, Any]) -> None:
-    """Set the result's `enqueued_at`, and replace its task with a copy that has the other values as options."""
     options = {name: value for name, value in values.items() if name != "enqueued_at"}
     update_result(result, task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 

@@ -1,7 +1,6 @@
 """Looks up a result by its id, and waits for it, for the methods of `OrbitBackend`.
 
-The id is the reference of an outbox entry, or Orbit's task id if the task was submitted directly. Both have the same
-form, so the outbox is searched first.
+A reference and a task ID have the same form, so the outbox is searched first.
 """
 
 from typing import TYPE_CHECKING
@@ -44,9 +43,8 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None
     entry = building.visible_entry(backend, result_id)
     if entry is None:
         return None
-    # MAIN is the main alias's destination. Every backend accepts it, because entries from before the column
-    # `destination` existed have that value, whichever alias wrote them. `alias_in` removes the suffix that marks the
-    # destinations of a development server.
+    # Every backend accepts MAIN, because entries from before the column `destination` have that value, whichever alias
+    # wrote them. `alias_in` removes the suffix of a development server's destinations.
     own_aliases = (MAIN, alias_in(destination_of(backend.alias)))
     if alias_in(entry.destination) not in own_aliases:
         raise TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
@@ -64,5 +62,5 @@ def wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | 
         if entries.superseded_by(result_id):
             return
         raise
-    with entries.reporting_whole_timeout(timeout):  # A WaitTimeout then names `timeout`, and not `seconds_left`.
+    with entries.reporting_whole_timeout(timeout):
         backend.reader.wait(task_id, seconds_left)

@@ -32,8 +32,6 @@ class CallKey(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """A result, with the values by which it is sorted."""
-
     created_at: datetime  # of the task in Orbit, or of the outbox entry if Orbit has no task
     result: OrbitTaskResult
     call_key: CallKey | None  # None for a task without an outbox entry, such as a child
@@ -62,7 +60,6 @@ def page_after(
 
 
 def call_key(entry: OutboxEntry | None) -> CallKey | None:
-    """Return the key that sorts the entry by the time of its call."""
     if entry is None:
         return None
     # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
@@ -79,8 +76,7 @@ def _read_next_page(
 ) -> list[Listed]:
     """Read the results that follow the previous page, without repeating any that it showed."""
     page = read_after(last_shown_id, limit)
-    # A result was on the previous page only if it sorted above the last one shown, as C does above B in the module's
-    # example. That page had room for at most `limit - 1` such results.
+    # The previous page can have shown only later calls than its last one, and at most `limit - 1` of them.
     may_repeat_results = _has_later_call(page[: limit - 1], last_shown_key)
     if not may_repeat_results:
         return page
@@ -94,9 +90,8 @@ def _read_next_page(
 def _can_continue_after(read_after: ReadAfter, page: list[Listed], shown: list[Listed], limit: int) -> bool:
     """Whether the user's request for the next page would continue at the right place.
 
-    `page` is this page as it was read, and `shown` is the same page sorted. The next request names the last result of
-    `shown`, but must read on from the last of `page`. If the two differ, it has to find this page by reading the first
-    pages again. That fails for a page beyond REREAD_RESULTS_MAX.
+    That request names the last result of `shown`, the sorted page, but must read on from the last of `page`. If the two
+    differ, it has to find this page again, which fails beyond REREAD_RESULTS_MAX.
     """
     if not page or shown[-1] is page[-1]:
         return True
@@ -110,9 +105,9 @@ def _has_later_call(results: Sequence[Listed], key: CallKey | None) -> bool:
 
 
 def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) -> str:
-    """Find the page that shows `last_shown_id` last, and return the id of its last result before sorting.
+    """Return the id that was read last for the page that ends with `last_shown_id`.
 
-    Only the first pages are searched. If none of them fits, it returns `last_shown_id`.
+    If none of the first pages ends with it, return `last_shown_id`.
     """
     results = _read_first_pages(read_after, last_shown_id, limit)
     for start in range(0, len(results), limit):
@@ -124,10 +119,7 @@ def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) ->
 
 
 def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list[Listed]:
-    """Read whole pages from the newest result on, until they include `wanted_id` or reach REREAD_RESULTS_MAX.
-
-    Each read doubles the total, so a limit of 20 gives reads of 20, 20, 40, 80 and so on.
-    """
+    """Read whole pages from the newest result on, until they include `wanted_id` or reach REREAD_RESULTS_MAX."""
     results = read_after(None, limit)
     requested_count = limit
     while requested_count < REREAD_RESULTS_MAX:
@@ -142,8 +134,8 @@ def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list
 def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
     """Sort a page by the time of the calls, newest first.
 
-    A task without a call key, such as a child, stays above all the calls that Orbit accepted before it. It borrows the
-    newest of their keys, and the sort is stable. If there is no such call, the task stays at the end.
+    A task without a call key stays above all the calls that Orbit accepted before it: it borrows the newest of their
+    keys, and the sort is stable. If there is no such call, it stays at the end.
     """
     with_keys: deque[tuple[CallKey, Listed]] = deque()
     at_the_end: deque[Listed] = deque()

@@ -1,15 +1,11 @@
-"""Reads tasks straight from Orbit's tables, so that a web process needs no running server.
+"""Reads tasks straight from the tables of a derived database, so that a web process needs no running server.
 
-The backend uses this reader if Orbit's database is *derived*: kept beside the project's own, and reached with the same
-settings (see `server/derived.py`). The server's API answers instead in two cases:
+The server's API answers instead in two cases:
 
 - The tables cannot be read. The process may have a database user without access to them, or an SDK that is newer than
   the schema.
-- The tables lack the task, and may be the wrong ones. The project's table `NodeDatabase` has the ID of the Orbit
-  database in which its tasks are, the database *on record*. Only the tables of that database can say that a task does
-  not exist.
-
-`node` is the backend's parsed NODE option, which names the application and the namespace.
+- The tables lack the task, and may be the wrong ones. Only the database *on record*, whose ID is in the project's table
+  `NodeDatabase`, can say that a task does not exist.
 """
 
 import logging
@@ -47,10 +43,7 @@ WAIT_REASON_SECONDS = 1.0  # how long the server may take to say why a task is w
 
 
 class DatabaseReader(TaskReader):
-    """Gives the answers of the HTTP API from Orbit's tables.
-
-    Each method passes two functions with the same meaning to `_look_up`: one reads the tables, and one asks the API.
-    """
+    """Gives the answers of the HTTP API from Orbit's tables. `node` is the backend's parsed NODE option."""
 
     def __init__(self, client: OrbitClient, node: NodeOptions) -> None:
         super().__init__(client)
@@ -114,12 +107,9 @@ class DatabaseReader(TaskReader):
     def _look_up(
         self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_api: Callable[[Q], T]
     ) -> T | None:
-        """Read `wanted` from the tables, or else from the API. Return None if the tables show that Orbit lacks it.
-
-        `wanted` is the argument for both functions: a task ID, a tag or a search.
-        """
+        """Read `wanted` from the tables, or else from the API. Return None if the tables show that Orbit lacks it."""
         try:
-            with own_statements(), orbit_tables() as tables:  # `own_statements` limits the time of each query.
+            with own_statements(), orbit_tables() as tables:
                 stored_tasks = StoredTasks(tables, self._node.application, self._node.namespace)
                 answer = from_tables(stored_tasks, wanted)
                 if answer is not None:
@@ -129,8 +119,7 @@ class DatabaseReader(TaskReader):
             problem = "they are not those of the database that has the project's tasks"
         except (DatabaseError, ConfigError) as error:
             database_id, problem = None, str(error)
-        # If the tables are those of the database on record, their answer is final. A project with no database on record
-        # has never started a server, and so has no task in Orbit.
+        # A project with no database on record has never started a server, and so has no task in Orbit.
         recorded_id = self._recorded_database_id()
         if recorded_id is None or recorded_id == database_id:
             return None
@@ -142,7 +131,6 @@ class DatabaseReader(TaskReader):
 
     @own_statements()
     def _recorded_database_id(self) -> str | None:
-        """Return the id of the Orbit database that the project has used so far, if any."""
         databases = NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
         return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()
 

@@ -1,15 +1,8 @@
 """Finds the results that have a tag, in the outbox and in Orbit, for `OrbitBackend.find_results`.
 
-Results are read newest first, in the order in which Orbit accepts their tasks. They come from three sources:
-
-1. *Waiting* entries, which are on their way to Orbit. They come first, because Orbit will accept them after all the
-   tasks that it has.
-2. Orbit's tasks.
-3. *Failed* entries, which ended in the outbox because they were refused, canceled or replaced by a newer debounced
-   call. They are placed among Orbit's tasks by their time.
-
-A user asks for the next page by passing the last result's ID as `before`. `call_order` finally sorts each page by the
-time of the `enqueue()` calls.
+Results are read newest first, in the order in which Orbit accepts their tasks. Waiting entries come first, because
+Orbit will accept them after all the tasks that it has. Failed entries are placed among Orbit's tasks by their time.
+`call_order` then sorts each page by the time of the `enqueue()` calls.
 """
 
 import heapq
@@ -57,7 +50,6 @@ def find_results(
     def read(last_id: str | None, count: int) -> list[Listed]:
         return _read(backend, search._replace(limit=count), last_id, entry_of(last_id))
 
-    # `page_after` calls `read`, possibly several times, and sorts the page by the time of the `enqueue()` calls.
     return page_after(read, before, call_key(entry_of(before)), limit)
 
 
@@ -65,7 +57,6 @@ def _read(
     backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: OutboxEntry | None
 ) -> list[Listed]:
     """Return the results that follow the result `last_id`, whose outbox entry is `last_entry` if it has one."""
-    # If `last_id` has a task in Orbit, the search continues after that task. Otherwise it continues after the entry.
     unsent_entry = None
     if last_entry is not None and not last_entry.task_id:
         unsent_entry = last_entry
@@ -78,14 +69,13 @@ def _read(
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEntry | None) -> Iterable[Listed]:
-    """List the waiting entries, followed by Orbit's tasks and the failed entries, which are merged by time.
+    """List the waiting entries, followed by Orbit's tasks and the failed entries.
 
     `last_entry` is the entry of the last result seen, if that has no task in Orbit.
     """
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
     if last_entry is not None and not is_waiting(last_entry):
-        # A failed entry is placed among Orbit's tasks by its time, so the search continues from that time.
         search = search._replace(before=last_entry.created_at.astimezone())
     outbox = TaggedEntries(search, destination_of(backend.alias), last_entry)
     # The outbox is read before Orbit, so a call that is sent meanwhile is read twice instead of being missed.
@@ -99,7 +89,6 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEnt
 
 
 def _of_entries(backend: SendsToOrbit, entries: Iterable[OutboxEntry]) -> Iterator[Listed]:
-    """Yield the results of outbox entries that have no task in Orbit."""
     for entry in entries:
         with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
             result = building.result_of_entry(backend, reference_of(entry.key), entry)
@@ -108,7 +97,6 @@ def _of_entries(backend: SendsToOrbit, entries: Iterable[OutboxEntry]) -> Iterat
 
 
 def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | None) -> Iterator[Listed]:
-    """Yield the results of Orbit's matching tasks, and read further pages as they are needed."""
     while True:
         page = backend.reader.with_tag(search)
         entries = {} if outbox is None else outbox.of_tasks(page)  # the tasks' outbox entries, by task ID

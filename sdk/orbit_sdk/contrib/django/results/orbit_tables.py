@@ -1,8 +1,8 @@
-"""Opens Orbit's tables for reading, on the project's own connection if that is safe.
+"""Opens the tables of a derived database for reading, on the project's own connection if that is safe.
 
-This is for a *derived* database, which lies beside the project's: a schema on PostgreSQL, another database on MySQL, or
-another file on SQLite. Whatever transaction the project has open, a read must see exactly what is committed, must leave
-no lock that would block a migration of Orbit, and must not break that transaction if it fails.
+They are in a schema on PostgreSQL, another database on MySQL, or another file on SQLite. Whatever transaction the
+project has open, a read must see exactly what is committed, must leave no lock that would block a migration of Orbit,
+and must not break that transaction if it fails.
 """
 
 from collections.abc import Iterator
@@ -60,7 +60,6 @@ def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTabl
 
 @contextmanager
 def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]:
-    """Use the project's connection if it is outside a transaction, and has the options that the read needs."""
     project_options = project.settings_dict["OPTIONS"]
     options = project_options | _MYSQL_OPTIONS
     has_needed_options = all(project_options.get(name, value) == value for name, value in _MYSQL_OPTIONS.items())
@@ -72,12 +71,10 @@ def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]
 
 @contextmanager
 def _sqlite(project: BaseDatabaseWrapper, path: str) -> Iterator[OrbitTables]:
-    """Open Orbit's own file on a second, read-only connection."""
     uri = f"{Path(path).as_uri()}?mode=ro"  # This mode does not create a missing file.
     with _second_connection(project, NAME=uri, OPTIONS={}) as connection:
         yield OrbitTables(connection, "")
 
 
 def _second_connection(project: BaseDatabaseWrapper, **changes: object) -> closing[BaseDatabaseWrapper]:
-    """Return a new connection in autocommit mode, with the project's settings and these changes."""
     return closing(type(project)({**project.settings_dict, "AUTOCOMMIT": True, **changes}, project.alias))

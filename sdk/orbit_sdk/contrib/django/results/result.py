@@ -1,7 +1,4 @@
-"""Defines `OrbitTaskResult`, which extends Django's result with the task's state in Orbit, waiting and canceling.
-
-`building.py` creates the instances. `Controls`, which App tasks share, provides `signal` and `cancel`.
-"""
+"""Defines `OrbitTaskResult`. Its `signal` and `cancel` come from `Controls`, which App tasks share."""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -72,8 +69,8 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
             raise ValueError(f"Task did not run: a newer call of the debounced task replaced it. Its ID is {newer}")
         if self.metadata.get("orbit_state") == "CANCELED":
             raise ValueError("Task failed: it was canceled")
-        stored = super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
-        return types_of(self.task).result(stored)  # converts the JSON value to the task's declared return type
+        stored = super(OrbitTaskResult, self).return_value
+        return types_of(self.task).result(stored)
 
     @property
     def tags(self) -> tuple[str, ...]:
@@ -134,7 +131,6 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         return await self._in_thread(self.child_counts)
 
     def _control(self) -> Control:
-        """Return the object that delivers cancels and signals: through the outbox, or directly to Orbit."""
         backend = self._backend()
         if not current_scope(backend.options).can_see(self.tags):
             # This raises TaskResultDoesNotExist, unless the result only lacks its tags, as after a direct submission.

@@ -12,18 +12,13 @@ from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 
 def storable(types: CallTypes, value: Any) -> Any:
-    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it.
-
-    `types` has the task's annotations, by which values such as dates and dataclasses are converted to JSON.
-    """
-    # `stored_result` converts types that JSON lacks. It then wraps the value in a marker, which tells readers to
-    # convert it back according to the annotation.
+    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it."""
+    # If `stored_result` converts types that JSON lacks, it wraps the value, so that readers convert it back.
     converted = normalized(types.stored_result(value))
-    # A Decimal is a valid JSON number, so a value whose only special type is Decimal gets no wrapper. Readers would
-    # then get plain numbers back. If the annotation declares Decimals, `marked` therefore labels each of them.
+    # A Decimal is a valid JSON number and causes no wrapper, so readers would get a plain number without a mark.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
-    # The worker's report is built here only to find out whether the value can be sent. If not, it has an error code.
+    # The report is built only to find out whether the value can be sent.
     report = report_of_result(converted)
     if report.code is not None:
         raise Fail(report.code, report.message)

@@ -51,7 +51,7 @@ _TASK = f"""
     LEFT JOIN {{orbit}}orbit_resource_key k ON k.resource_ref = t.resource_ref
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
-# A call of a unique task creates no task if one with its unique key exists. It *joins* that task, which this finds.
+# Finds the existing unique task that a call has joined.
 _JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
 _STATE = "SELECT t.task_id, t.state, t.attempts, t.replayed_as, t.replayed_from, t.plan_id FROM {orbit}orbit_task t"
 _PROGRESS = """
@@ -72,12 +72,10 @@ _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id 
 
 
 class StoredTasks:
-    """Reads the tasks of one namespace. A lookup or a search that finds no task returns None, not an empty list.
+    """Reads the tasks of one namespace.
 
-    None makes `DatabaseReader` check whether these are the right tables, before it believes that there is no such task.
-
-    In place of a task's ID, `task`, `attempts` and `child_counts` also accept its *reference*: the id that `enqueue()`
-    returned for a call that went through the outbox.
+    A lookup or a search that finds no task returns None, not an empty list, so that `DatabaseReader` checks whether
+    these are the right tables. `task`, `attempts` and `child_counts` also accept a reference in place of a task's ID.
     """
 
     def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
@@ -130,11 +128,7 @@ class StoredTasks:
         return with_shared_tasks(parent_ids, [task_id for task_id, _ in shared]) or None
 
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
-        """Return the query for the IDs of the matching tasks, or None if there can be none.
-
-        `TagIndex`, which the server uses too, builds SQL that reads only the ranges of the table of tags that fit the
-        wanted handlers and states. `ids_query` combines these reads (the seeks), and applies the remaining conditions.
-        """
+        """Return the query for the IDs of the matching tasks, or None if there can be none."""
         handler_refs = self._handler_refs(search.handlers)
         if search.handlers and not handler_refs:
             return None
@@ -144,7 +138,6 @@ class StoredTasks:
         return ids_query(index.seeks(wanted), _conditions(index, wanted, search.before), direction, limit)
 
     def _handler_refs(self, handlers: Sequence[str]) -> list[int]:
-        """Return the integer keys (`handler_ref`) by which tasks refer to the handlers with these names."""
         if not handlers:
             return []
         rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._names, *handlers])
@@ -161,7 +154,6 @@ class StoredTasks:
         return ChildCounts(**counts)
 
     def states(self, task_ids: list[str]) -> list[Row]:
-        """Return the ID, state, number of attempts, replay and origin of those tasks that exist."""
         sql = f"{_STATE} WHERE t.task_id IN ({_placeholders(task_ids)}) AND {_IN_NAMESPACE}"
         return self._tables.rows(sql, *task_ids, *self._names)
 
@@ -175,7 +167,7 @@ class StoredTasks:
         if rows:
             return rows[0]
         rows = self._rows_with(select, "reference", task_id)
-        for call in self._tables.rows(_JOINED, task_id):  # The call may have joined a unique task.
+        for call in self._tables.rows(_JOINED, task_id):
             rows += self._rows_with(select, "task_id", call["task_id"])
         # An idempotency key can be used again once its record is pruned, so several tasks can have one reference.
         # The newest of them, which has the highest ID, is meant.
@@ -186,10 +178,7 @@ class StoredTasks:
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
-    """Return the SQL conditions for a search's handlers and states, and for tasks that are older than `before`.
-
-    In them, `g` is the row in the table of tags.
-    """
+    """Return the SQL conditions for a search's handlers, states and `before`. `g` is the row in the table of tags."""
     conditions: list[Query] = []
     task_clauses = ["1 = 1"]  # the conditions on the task's own row; never empty, so that they can be joined
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
@@ -226,10 +215,6 @@ def _attempts(rows: list[Row]) -> list[Attempt]:
 
 
 def _task_document(row: Row) -> dict[str, Any]:
-    """Return the API's document for a task.
-
-    Most columns become members of the same name. Those that the API shows in another form are popped and converted.
-    """
     columns = {name: row[name] for name in _TASK_COLUMNS}
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
     retry = {"mode": columns.pop("retry_mode")}
@@ -237,7 +222,6 @@ def _task_document(row: Row) -> dict[str, Any]:
         retry["mode"] = RetryMode.ON_REQUEST.value
     if retry["mode"] != RetryMode.NEVER:
         retry |= {"max_attempts": row["max_attempts"], **backoff}
-    # Under the policy STRICT, the API always shows the priority. Otherwise it omits a priority of 0.
     shows_priority = columns.pop("policy") == Policy.STRICT or row["priority"]
     # The API omits members that have their default value. Here they are None, and `_document` drops them.
     computed = {
@@ -266,7 +250,6 @@ def _attempt_document(row: Row) -> dict[str, Any]:
 
 
 def _document(columns: Row) -> dict[str, Any]:
-    """Leave out NULL columns, decode JSON text and format times."""
     document = without_none(columns)
     for name, value in document.items():
         if name in _JSON_COLUMNS:

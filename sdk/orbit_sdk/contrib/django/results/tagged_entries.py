@@ -1,9 +1,7 @@
 """Reads the outbox entries that match a search by tag, for `finding.py`.
 
-The search needs entries for two purposes. Some results exist only in the outbox: calls that wait to be sent, and calls
-that failed there. And a task in Orbit needs its entry too, which has the result's id and the time of the call.
-
-An entry has *failed* if it is REFUSED. A canceled entry still *waits* until a relay has sent its tombstone.
+Waiting and failed entries are results of their own. A task in Orbit needs its entry too, for the result's id and the
+time of the call.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,7 +21,6 @@ from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
 
 
 def is_waiting(entry: OutboxEntry) -> bool:
-    """Whether the entry is still on its way to Orbit."""
     return entry.state == OutboxState.PENDING
 
 
@@ -33,32 +30,27 @@ def _is_sensitive_call(task: Task) -> bool:
 
 
 class TaggedEntries:
-    """The entries that match a search.
+    """The entries that match a search. Two values say where it continues, depending on the last result seen:
 
-    A search lists the waiting entries first, and then Orbit's tasks and the failed entries, merged by time. Two values
-    say where it continues, depending on the last result that the caller has seen:
-
-        last result        `before`     `search.before`
-        none               None         None
-        a waiting entry    the entry    None
-        a failed entry     the entry    the entry's time
-        a task in Orbit    None         the task
+    last result        `before`     `search.before`
+    none               None         None
+    a waiting entry    the entry    None
+    a failed entry     the entry    the entry's time
+    a task in Orbit    None         the task
     """
 
     def __init__(self, search: TagSearch, destination: str, before: OutboxEntry | None) -> None:
         self._search = search
-        self._before = before  # the entry of the last result seen, if that has no task in Orbit
+        self._before = before
         self._tagged = entries_with_tag(search.tag, entries.database(), destination)
         self._unsent = UnsentEntries(search.tag, destination)
 
     def waiting(self) -> Iterator[OutboxEntry]:
-        """Yield the entries that are on their way to Orbit, newest first."""
         # Waiting entries are listed first. A search that continues after a task or a time has passed them all.
         if self._search.before is None and self._wants(TaskState.READY):
             yield from self._newest_first(CURRENT, Q(state=OutboxState.PENDING), self._before)
 
     def failed(self) -> Iterator[OutboxEntry]:
-        """Yield the entries that have ended without a task in Orbit, newest first."""
         failed = Q(state=OutboxState.REFUSED)
         position = self._search.before
         if isinstance(position, Task):  # The last result was a task, so newer failed entries have been listed.
@@ -90,31 +82,24 @@ class TaggedEntries:
                 task_id_by_reference[reference] = match.task.task_id
 
         task_id_by_entry_id = {}
-        # Despite its module, `find_entries` only looks entries up by their references, in one query.
         for reference, entry_columns in cancels.find_entries(task_id_by_reference).items():
             task_id_by_entry_id[entry_columns.pk] = task_id_by_reference[reference]
 
         by_task_id = {}
         for entry in OutboxEntry.objects.using(self._tagged.db).filter(pk__in=task_id_by_entry_id):
             task_id = task_id_by_entry_id[entry.pk]
-            # The relay stores the task's ID in the entry only after Orbit has accepted the task. So an entry that still
-            # waits may belong to this task already.
+            # Orbit may have accepted a waiting entry whose task ID the relay has yet to store.
             if is_waiting(entry) or entry.task_id == task_id:
                 by_task_id[task_id] = entry
         return by_task_id
 
     def _wants(self, state: TaskState) -> bool:
-        """Whether the search includes this state. A search without states includes all."""
         return not self._search.states or state in self._search.states
 
     def _newest_first(
         self, ranges: tuple[Q, ...], condition: Q, last_entry: OutboxEntry | None
     ) -> Iterator[OutboxEntry]:
-        """Yield the unsent entries of the wanted handlers that meet `condition`, newest first.
-
-        `ranges` are the parts of an index to search. CURRENT has the unsent entries that are not superseded, and
-        REFUSED_OR_SUPERSEDED has all with the state REFUSED.
-        """
+        """Yield the unsent entries of the wanted handlers that meet `condition`. See `UnsentEntries` for `ranges`."""
         handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.

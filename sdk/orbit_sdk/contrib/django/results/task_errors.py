@@ -1,11 +1,10 @@
 """Converts Orbit's failures into the `TaskError` objects that a Django result lists in `errors`.
 
-Django expects the path of an exception class for each error. A failure without an exception, such as a lost worker or
-a cancel, gets one of Orbit's own classes.
+Django expects the path of an exception class for each error. A failure without an exception, such as a lost worker or a
+cancel, gets one of Orbit's own classes.
 
-`compat.TaskError` is Django's class, and the plain `TaskError` is the error as Orbit's API returns it. `row` is Orbit's
-record of a task. An attempt is LOST if its worker never reported an outcome. If a LOST attempt has an `error`, that
-explains the loss, and does not come from the task's code.
+`compat.TaskError` is Django's class, and the plain `TaskError` is that of Orbit's API. The `error` of a LOST attempt
+explains why its worker never reported an outcome, and does not come from the task's code.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,4 @@
-"""Converts the arguments of a Django task to JSON and back.
-
-An argument that is not JSON, such as a date, is converted according to the function's annotations. `Call.typed` lists
-these arguments, so that they can be restored.
-"""
+"""Converts the arguments of a Django task to JSON and back, according to the function's annotations."""
 
 from functools import lru_cache
 
@@ -23,7 +19,6 @@ def types_of(task: DjangoTask) -> CallTypes:
 def encoded(task: DjangoTask, call: Call) -> Call:
     """Return the call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
     try:
-        # `payload` returns the converted `args` and `kwargs`, and `typed` if any argument needed converting.
         return Call(**types_of(task).payload(call.args, call.kwargs), priority=call.priority, reference=call.reference)
     except InvalidRequest as error:
         raise TypeError(f"{task.module_path}: {str(error).removeprefix('payload.')}") from None

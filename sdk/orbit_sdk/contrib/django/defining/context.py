@@ -1,7 +1,4 @@
-"""Defines the context that a Django task receives with `takes_context=True`.
-
-It forwards to the worker's `Context`, and adds a thread for the blocking steps of an async task.
-"""
+"""Defines the context that a Django task receives with `takes_context=True`."""
 
 import inspect
 from collections.abc import Callable
@@ -47,16 +44,12 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
         return StepRunner(partial(self._run_step, self._context.using(**options).step))
 
     def _run_step(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Call `step`, a method of the worker's context, with the additions for Django."""
-        # `AttemptState` gives access to the context's private state. In an async task, `adapt_steps` makes the worker
-        # pass each step's function through the wrapper.
         if AttemptState(self._context).steps.in_coroutine:
             AttemptState(self._context).adapt_steps(_outside_event_loop)
         return step(name, *args, **kwargs)
 
 
 def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object]:
-    """Wrap a blocking function so that it runs in a thread. An async function stays as it is."""
     return function if iscoroutinefunction(function) else partial(_call_in_thread, function)
 
 

@@ -1,8 +1,4 @@
-"""Merges the options of a Django task with those in the settings `DEFAULTS` and `TASK_OPTIONS`.
-
-`DEFAULTS` applies to all tasks. `TASK_OPTIONS` maps task names and patterns to options. In this file, `settings` is the
-`OPTIONS` dictionary of a backend, which contains both.
-"""
+"""Merges a Django task's options with `DEFAULTS`, for all tasks, and `TASK_OPTIONS`, by task name or pattern."""
 
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
@@ -39,17 +35,15 @@ def options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptio
     options = _before_defaults(task, settings)
     if "DEFAULTS" in settings:
         options = _with_defaults(options, _defaults(settings), task)
-    # `using()` records on the task which options it has turned off, and which tags it has added. Only an OrbitTask has
-    # these attributes.
+    # Only an OrbitTask has these attributes, which `using()` sets.
     return options.without(getattr(task, "_cleared", ())).with_tags(getattr(task, "_added_tags", ()))
 
 
 def retry_on_applies_on_request(task: DjangoTask, backend: HasOptions) -> bool:
     """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`.
 
-    Under that policy, only `Retry` and the exceptions in `retry_on` repeat a task. A `retry_on` from the decorator or
-    `TASK_OPTIONS` is kept. A `retry_on` from `DEFAULTS` is normally meant for tasks that are safe to repeat, so it is
-    kept only if `DEFAULTS` has the policy `on_request()` too.
+    Under that policy, only `Retry` and the exceptions in `retry_on` repeat a task. A `retry_on` from `DEFAULTS` is
+    normally meant for tasks that are safe to repeat, so it is kept only if `DEFAULTS` has that policy too.
     """
     settings = backend.options
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
@@ -76,7 +70,6 @@ def checked_options_of(task: DjangoTask, backend: HasOptions | None = None) -> T
 
 
 def setting_errors(settings: Mapping[str, Any]) -> Iterator[InvalidSetting]:
-    """Yield every error in the `DEFAULTS` and `TASK_OPTIONS` of a backend's OPTIONS."""
     patterns: list[str] = []
     try:
         patterns = _patterns(settings)
@@ -101,12 +94,11 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask) -> TaskOptions:
     """Complete the options with the defaults. A default that the task cannot use is left out, and is no error."""
-    usable = defaults.given()  # a dictionary of the options that are set
+    usable = defaults.given()
     if not usable:
         return options
-    # Each rule below drops a default that conflicts with another option, or that needs an option which is not set. For
-    # example, a task cannot have both `atomic` and `steps`, so one that sets `atomic` loses the default `steps`.
-    # `merged` is a live view. A default that is removed from `usable` no longer counts for the rules after it.
+    # Each rule drops a default that conflicts with another option, or that needs an option which is not set. `merged`
+    # is a live view, so a dropped default no longer counts for later rules.
     merged = ChainMap(options.given(), usable)
     is_async = iscoroutinefunction(task.func)
     if options.process or options.atomic or options.reconcile is not None:
@@ -167,7 +159,6 @@ def _options_for_pattern(settings: Mapping[str, Any], pattern: str) -> TaskOptio
 
 
 def _read(given: object, place: str, *, refused: tuple[str, ...]) -> TaskOptions:
-    """Validate the options that the setting `place` gives, and reject those in `refused`. Raises InvalidSetting."""
     if not isinstance(given, Mapping):
         raise InvalidSetting(f"{place} must be a dict of task options, not {given!r}")
     for name in refused:

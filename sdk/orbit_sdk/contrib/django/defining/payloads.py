@@ -5,9 +5,7 @@ There are two shapes, and tasks of both may be queued at any time:
     {"id": …, "args": […], "kwargs": {…}, "priority": …}    sent through the outbox; `id` is the id of the result
     {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
 
-A call with arguments that had to be converted to JSON also has `typed`, which lists their positions and names.
-"Alias" has two meanings here: a backend's name in TASKS, and a task's former name in its option `aliases`.
-A payload that an operator has written by hand may omit `priority`.
+Either can also have `typed` (see `Call`). A payload that an operator has written by hand may omit `priority`.
 
 Do not add members to ordinary payloads. Deployed workers refuse members that they do not know. Orbit also refuses a
 call that is sent again under its idempotency key if the payload has changed. A worker reads any other data from the
@@ -94,7 +92,6 @@ def declared_task(path: str) -> DjangoTask | None:
 
 
 def _renamed_task(path: str) -> DjangoTask | None:
-    """Return the imported task that has `path` among its `aliases`, or None."""
     configured_backends = getattr(settings, "TASKS", {})
     for task in DECLARED_TASKS.copy().values():
         if task.backend in configured_backends and path in (options_of(task).aliases or ()):

@@ -31,5 +31,5 @@ def possible_levels(priority: int) -> list[int]:
     """Return every level that a stored task with this priority can have, whichever process or release enqueued it."""
     linear = round(priority * AGED_PRIORITY_MAX / 100)  # the mapping of earlier releases
     current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
-    # Earlier releases used `linear` under STRICT, and otherwise raised it to at least 0. Duplicates are dropped.
+    # Earlier releases used `linear` under STRICT, and otherwise raised it to at least 0.
     return list(dict.fromkeys([max(0, linear), linear, *current]))

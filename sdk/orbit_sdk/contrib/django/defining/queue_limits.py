@@ -1,7 +1,4 @@
-"""Reads and validates `OPTIONS["QUEUE_LIMITS"]`, which `manage.py orbit` applies to the project's queues.
-
-In this file, `place` is the name of a value for error messages, such as `QUEUE_LIMITS['mail']`.
-"""
+"""Reads and validates `OPTIONS["QUEUE_LIMITS"]`, which `manage.py orbit` applies to the project's queues."""
 
 from collections.abc import Mapping
 from typing import Any

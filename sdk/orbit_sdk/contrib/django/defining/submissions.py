@@ -1,12 +1,10 @@
 """Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
 
-A *submission* is the request that creates a task in Orbit. If a caller repeats an idempotency key, Orbit and the outbox
-report a conflict unless both submissions are equal. But the same `enqueue()` does not always give the same submission,
-and the caller must not get a conflict for a difference that it has not made. There are two kinds:
+Orbit and the outbox report a conflict if two submissions with one idempotency key differ. But the caller must not get a
+conflict for a difference that it has not made:
 
-- One call has several *forms*. Its payload has an `id` only if it went through the outbox. Also, Django's priority is
-  converted to Orbit's priority, its *level*. The level depends on the SDK's version, and on whether the process knew
-  the namespace's priority policy (AGED or STRICT). `other_forms` lists the alternatives, so that each can be tried.
+- One call has several *forms*. Its payload has an `id` only if it went through the outbox. Its level depends on the
+  SDK's version, and on whether the process knew the namespace's priority policy.
 - A deploy between the two calls may have renamed the task or changed its options.
 
 `definition_of` collects what is needed to allow for both.
@@ -106,8 +104,7 @@ def aware_run_after(task: DjangoTask) -> datetime | None:
 
 def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     """Return the other submissions that mean the same call under `key`. There are none unless it is a Django task."""
-    # In a submission that was read from the outbox, numbers are kept as text, so that no digit is lost. The payload's
-    # priority is needed as a number here, and encoding and decoding converts it.
+    # A submission from the outbox keeps its numbers as text. The round trip makes the priority a number.
     call = read_payload(decode(encode_text(task.payload)))
     if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
         return []
@@ -125,11 +122,10 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
 
 
 def definition_of(task: DjangoTask, options: TaskOptions) -> Definition:
-    """Return the task's former names, and the options that this call has set with `using()`.
+    """Return the task's aliases, and the options that this call has set with `using()`.
 
-    Under a repeated key, a difference in one of these options is a conflict, because the caller has chosen it.
-    Differences in other options are ignored, because a deploy may have changed them. `options` are those in effect for
-    `task`, and are compared with those of the task as its decorator declared it.
+    Under a repeated key, only these options can conflict, because a deploy may have changed the others. `options` are
+    those in effect for `task`.
     """
     declared = declared_task(task.module_path) or task
     overridden = []

@@ -1,7 +1,6 @@
 """Defines `OrbitTask`, the class of a Django task on Orbit, and the exceptions that its results can name.
 
-It adds Orbit's options to Django's frozen dataclass. The `@task` decorator creates the instances, and `using()` makes
-copies with the options of one call. `options.py` merges these options with the settings.
+The `@task` decorator creates the instances, and `options.py` merges their options with the settings.
 """
 
 import sys
@@ -64,10 +63,9 @@ class OrbitTaskExpired(Exception):
 
 
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
-    """A task whose fields can be loaded on first access, like the deferred fields of a model.
+    """A task whose fields can be loaded on first access.
 
-    `DeferredFields` needs the slot below. A dataclass with `slots=True` has slots only for its fields, so this base
-    class declares it.
+    It declares the slot for `DeferredFields`, because a dataclass with `slots=True` has slots only for its fields.
     """
 
     __slots__ = ("_load_deferred",)
@@ -127,7 +125,6 @@ class OrbitTask(_DeferrableTask, Schedulable):
         object.__setattr__(self, "schedule", options.schedule)
         object.__setattr__(self, "ignore_in_keys", options.ignore_in_keys)
         object.__setattr__(self, "tags", options.tags)
-        # `super()` would fail: `slots=True` creates a new class, and `super()` still refers to the original one.
         Task.__post_init__(self)
 
     if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelled attribute.
@@ -155,7 +152,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
         for_orbit = {name: value for name, value in changes.items() if value is not None and name != "tags"}
         # `using(debounce=None)` must also overrule a `debounce` from the settings, so `_cleared` records its name. What
         # an earlier `using()` has turned off stays off, unless this call sets it again.
-        cleared_earlier = dict.fromkeys(self._cleared)  # each with the value None
+        cleared_earlier = dict.fromkeys(self._cleared)
         cleared = cleared_by(cleared_earlier | changes)
         for name in cleared:
             for_orbit[name] = None
@@ -186,10 +183,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             return await sync_to_async(self.enqueue_many)(calls)
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Set a schedule, or delete it for None. `set_schedule` and the other methods of `Schedulable` call this.
-
-        Django's backends for tests ignore the change, as they ignore a declared schedule.
-        """
+        """Set a schedule, or delete it for None. Django's backends for tests ignore this, like a declared schedule."""
         backend = self.get_backend()
         if hasattr(backend, "change_schedule"):
             backend.change_schedule(self, name, schedule)
@@ -197,7 +191,6 @@ class OrbitTask(_DeferrableTask, Schedulable):
             raise InvalidTaskError(f"{self.module_path}: TASKS[{self.backend!r}] does not support schedules")
 
     async def _in_thread(self, function: Callable[[], None]) -> None:
-        """Run a blocking call for the async methods of `Schedulable`, which provides `set_schedule` and the like."""
         await sync_to_async(function)()
 
     def get_result(self, result_id: str, *, refresh: bool = True) -> Any:
@@ -221,8 +214,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
     def _own_result(self, result: TaskResult) -> TaskResult:
         """Return the result, or raise TaskResultMismatch if it belongs to another task."""
-        # Django makes the same check, but code that imports the exception from the backport of `django.tasks` would not
-        # catch Django's class. An `except` clause for either library catches this one.
+        # Django makes the same check, but an `except` clause for the backport would not catch Django's exception.
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
         return result
@@ -269,7 +261,6 @@ def as_invalid_task(task: DjangoTask) -> Iterator[None]:
         raise InvalidTaskError(f"{name}: {error}") from error.__cause__
 
 
-# Pickles and stored errors name these objects by their `__module__`. It is set to the public module, which every
-# version of the SDK can import.
+# Pickles and stored errors contain `__module__`, so it is the public module, which every version of the SDK has.
 for _stored in (OrbitTask, OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed, _unpickle_task):
     _stored.__module__ = "orbit_sdk.contrib.django.tasks"

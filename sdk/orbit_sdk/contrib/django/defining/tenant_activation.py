@@ -51,7 +51,7 @@ class _TenantContext:
 
 @contextmanager
 def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object = None) -> Iterator[None]:
-    """Run the block with the tenant. `settings` are the backend's OPTIONS, and `attempt` is a task's context.
+    """Run the block with the tenant. `attempt` is a task's context.
 
     The middleware does not see the block's exceptions. If no middleware activates the tenant, the tasks that the block
     enqueues still get it.

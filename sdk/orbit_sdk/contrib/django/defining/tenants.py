@@ -1,10 +1,8 @@
-"""Keeps the tasks of a project's own tenants apart, for the backend option `CURRENT_TENANT`.
+"""Keeps the tasks of a project's tenants apart.
 
-These are the project's customers, not Orbit's tenants. A tenant's task has the tag `tenant:ID`, which Orbit passes on
-to its children, replays and follow-up tasks. Its keys and its other tags begin with the *prefix* `tenant:ID/`.
-
-The code that enqueues a call asks `current_scope` for a `Scope`, and passes the call's keys and tags through it. There
-are three kinds of scope: for a backend without the option, for a call without a tenant, and for a tenant's call.
+A tenant's task has the tag `tenant:ID`, which Orbit passes on to its children, replays and follow-up tasks. Its keys
+and its other tags begin with the *prefix* `tenant:ID/`. The code that enqueues a call passes them through the `Scope`
+from `current_scope`.
 
 These formats must never change: during a deploy, two versions of the SDK must give one call the same keys.
 """
@@ -34,7 +32,7 @@ _ID_RULE = "None, an integer, a UUID, or 1 to 64 printable ASCII characters with
 
 
 class _WithoutTenant(Scope):
-    """The scope of a call that belongs to no tenant, on a backend that has the option."""
+    """The scope of a call that belongs to no tenant, on a backend that has the option CURRENT_TENANT."""
 
     def tags(self, tags: Collection[str]) -> tuple[str, ...]:
         # A worker would run the task for the tenant in the tag, although its keys have no prefix.
@@ -49,10 +47,7 @@ class _WithoutTenant(Scope):
 
 @dataclass(frozen=True)
 class _FollowUp:
-    """The idempotency key and the tags that Orbit gives an `on_failure` or `on_settled` task.
-
-    Both are stored as they are, without the tenant's prefix.
-    """
+    """The idempotency key and the tags that Orbit gives a follow-up task. They get no prefix."""
 
     key: str  # The server recognizes a follow-up task by the form of its idempotency key.
     tags: Collection[str]  # those of the task that it follows
@@ -60,8 +55,6 @@ class _FollowUp:
 
 @dataclass(frozen=True)
 class _OfTenant(Scope):
-    """The scope of a tenant's call."""
-
     tenant: str
     follow_up: _FollowUp | None = None
 
@@ -73,7 +66,7 @@ class _OfTenant(Scope):
         # A name that was read from a task, as in `using(tags=context.tags)`, has the prefix already.
         if name == tag or name.startswith(f"{tag}/"):
             return name
-        prefixed = f"{tag}/{name}"  # If this is too long, a hash of the name takes the name's place.
+        prefixed = f"{tag}/{name}"
         return prefixed if len(prefixed) <= NAME_LENGTH_MAX else f"{tag}/{reference_of(name)}"
 
     def idempotency_key(self, key: str | None) -> str | None:
@@ -109,7 +102,7 @@ _default_tenant: ContextVar[str | None] = ContextVar("orbit_default_tenant", def
 
 
 def current_scope(settings: Mapping[str, Any]) -> Scope:
-    """Return the scope of a call that is made now. `settings` are the backend's OPTIONS. Raises ConfigError."""
+    """Return the scope of a call that is made now. Raises ConfigError."""
     function = tenant_function(settings)
     if function is None:
         return NO_TENANTS
@@ -134,7 +127,6 @@ def scope_of_child(settings: Mapping[str, Any], parent_tags: Iterable[str]) -> S
 
 
 def tenant_in(tags: Iterable[str]) -> str | None:
-    """Return the ID of the tenant that a task with these tags belongs to, or None."""
     for tag in tags:
         if match := _TAG.fullmatch(tag):
             return match[1]
@@ -152,7 +144,6 @@ def following(key: str, tags: Collection[str]) -> Iterator[None]:
 
 
 def is_following() -> bool:
-    """Whether the caller is inside `following`."""
     return _follow_up.get() is not None
 
 

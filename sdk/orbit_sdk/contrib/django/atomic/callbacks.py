@@ -1,15 +1,11 @@
-"""Runs the `on_commit` callbacks of an atomic task or step, for `records.py`.
+"""Runs the `on_commit` callbacks of an atomic task or step.
 
 A crash just after the commit would lose the callbacks, and a retry would not register them again, because the work is
-done. So a callback that only writes to the outbox runs *early*: before the commit, as part of the transaction. All
-others run *late*, after the commit, because a rollback would not undo their effects.
+done. So a callback that only writes to the outbox runs early. All others run late, because a rollback would not undo
+their effects.
 
 The callbacks must still take effect in the order of their registration. Suppose that the first clears a cache, and the
-second enqueues a task that reads it. The second runs early, but its task must not start before the first has run. So
-its outbox rows are *postponed*: dated in the future, so that no relay sends them. They are *released*, or made due,
-once the late callback has run. `Holds` does both.
-
-The second half of the file decides whether a callback only writes to the outbox, without running it.
+second enqueues a task that reads it. The second runs early, so `Holds` postpones its rows until the first has run.
 """
 
 from collections.abc import Callable
@@ -73,7 +69,7 @@ class Callbacks:
         connection = self._connection
         follows_late_callback = False
         while not connection.needs_rollback:
-            callbacks = take_commit_hooks(connection, self._start)  # Django no longer has these.
+            callbacks = take_commit_hooks(connection, self._start)
             if not callbacks:
                 break
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
@@ -86,10 +82,8 @@ class Callbacks:
                     self._after_commit.append(partial(self._call_late, callback))
                     if not follows_late_callback and not _is_orbits_bookkeeping(callback):
                         follows_late_callback = True
-                # An early callback after a late one is postponed. The exception is a TestCase, which runs no commit
-                # hooks, so that postponed rows might never be released there.
+                # A TestCase runs no commit hooks, so postponed rows might never be released there.
                 elif follows_late_callback and runs_commit_hooks(connection):
-                    # `add` runs the callback now, and postpones the rows that it writes.
                     self._postponed.add(partial(self._call_early, callback))
                     self._after_commit.append(self._postponed.release_next)
                 else:
@@ -122,7 +116,6 @@ class Callbacks:
             return execute(sql, *others)
 
         try:
-            # `renewed` keeps the remaining rows postponed, however long this callback takes.
             with self._postponed.renewed(), self._connection.execute_wrapper(watch):
                 self._call(callback)
         except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
@@ -155,8 +148,6 @@ def _only_uses_outbox(callback: Callback) -> bool:
     """
     if _is_outbox_method(_without_arguments(callback)):
         return True
-    # `calls_in` lists the calls in the callback's bytecode, or returns None if it cannot tell. A call's `callee` may be
-    # an `Attribute`: the unevaluated expression `owner.name`.
     effects = [call for call in calls_in(callback) or () if _may_have_effect(call)]
     return bool(effects) and all(_is_outbox_method(call.callee) for call in effects)
 
@@ -166,7 +157,6 @@ def _without_arguments(callback: Callback) -> object:
 
 
 def _may_have_effect(call: Call) -> bool:
-    """Whether the call is anything but a known harmless one, such as `str()` or a task's `using()`."""
     function = value_of(call.callee)
     is_harmless = any(function is harmless for harmless in _WITHOUT_EFFECT)
     return not is_harmless and not _is_outbox_task(call)
@@ -188,8 +178,7 @@ def _is_outbox_method(callee: object) -> bool:
     if issubclass(kind, Flow):
         return all(task.app.config.outbox for task in owner.tasks)
     if issubclass(kind, TaskHandle):
-        # Only the handle of a task that went through the outbox has a reference. Such a handle writes a signal to the
-        # outbox, but its cancel() contacts Orbit at once.
+        # Only the handle of a task that went through the outbox has a reference.
         return callee.name == "signal" and "reference" in vars(owner)
     # A `Controls` object, such as a result, cancels or signals its `task`.
     return _is_outbox_task(owner.task if issubclass(kind, Controls) else owner)

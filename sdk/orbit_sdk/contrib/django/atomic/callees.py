@@ -1,9 +1,8 @@
-"""Finds out what a short function calls, without running it.
+"""Finds out what a short function, such as `lambda: send_mail.enqueue(order.id)`, calls without running it.
 
-`callbacks.py` uses this to recognize a callback such as `lambda: send_mail.enqueue(order.id)`. It reads bytecode,
-because a lambda has no reliable source, and follows each instruction on a model of the interpreter's stack. An
-instruction that is not listed here, such as a branch, an assignment or one that a later Python adds, makes the answer
-unknown.
+It reads bytecode, because a lambda has no reliable source, and follows each instruction on a model of the interpreter's
+stack. An instruction that is not listed here, such as a branch, an assignment or one that a later Python adds, makes
+the answer unknown.
 """
 
 import builtins
@@ -47,9 +46,7 @@ class Call(NamedTuple):
 def calls_in(callback: Callable[..., object]) -> list[Call] | None:
     """Return every call that `callback()` makes itself, or None if that is unknown.
 
-    For `lambda: send.enqueue(order.id)`, the loop pushes the task `send`, and replaces it with the Attribute
-    `send.enqueue`. It pushes the argument likewise. The call instruction then takes both off the stack, and the result
-    is `[Call(Attribute(send, "enqueue"), keywords=())]`.
+    For `lambda: send.enqueue(order.id)`, the result is `[Call(Attribute(send, "enqueue"), keywords=())]`.
 
     Python's versions differ in how many places an instruction uses, so the loop takes that number from `dis`.
     """
@@ -96,7 +93,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
         elif name in _WITHOUT_VALUE:
             del stack[len(stack) + growth :]
         else:
-            return None  # The model does not know this instruction.
+            return None
     return None
 
 

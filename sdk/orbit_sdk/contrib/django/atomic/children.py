@@ -1,7 +1,4 @@
-"""Makes `publish()` part of the transaction of an atomic task or step, for `records.py`.
-
-The children are stored in the completion record, and submitted after the commit.
-"""
+"""Makes `publish()` part of atomic work: children are stored in the record, and submitted after the commit."""
 
 import json
 from collections.abc import Iterable, Iterator

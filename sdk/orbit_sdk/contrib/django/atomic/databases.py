@@ -21,7 +21,6 @@ def database_of(atomic: bool | str) -> str:
 
 
 def has_records(alias: str) -> bool:
-    """Whether the database has the table of completion records."""
     return has_table(alias, CompletionRecord._meta.db_table)
 
 
@@ -57,9 +56,8 @@ def missing_table(alias: str) -> ConfigError:
 
 
 def is_temporary(connection: BaseDatabaseWrapper, error: Exception) -> bool:
-    """Whether waiting can cure a database error. It can cure a lock, for example, but not a missing table.
+    """Whether waiting can cure a database error, as it can a lock but not a missing table.
 
-    PostgreSQL and MySQL raise ProgrammingError for a missing table. SQLite raises OperationalError for both cases, so
-    there the message decides.
+    SQLite raises OperationalError for both, so there the message decides.
     """
     return "locked" in str(error) if connection.vendor == "sqlite" else not isinstance(error, ProgrammingError)

@@ -71,7 +71,7 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    """Refuses the escaping writes of one *work*: one run of an atomic task or step. Afterwards it allows all writes."""
+    """Refuses escaping writes until the work has ended."""
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx

@@ -1,12 +1,7 @@
-"""Postpones the outbox rows that an `on_commit` callback wrote early, until the callbacks before it have run.
+"""Postpones the outbox rows that an early callback wrote, until the callbacks before it have run.
 
-In an atomic task or step, `callbacks.py` runs a callback *early*, before the commit, if it only writes to the outbox. A
-crash then cannot lose it. The other callbacks run after the commit, but all must take effect in the order of their
-registration. So the rows of an early callback are *postponed*: they are dated in the future, which relays of every
-release respect. The worker keeps moving that date while the preceding callbacks run, and then *releases* the rows.
-After a crash, they become due by themselves.
-
-This has nothing to do with the holds that pause a queue or a key.
+Relays of every release respect a date in the future. The worker keeps moving that date while the preceding callbacks
+run, and then releases the rows. After a crash, they become due by themselves.
 """
 
 import re
@@ -58,13 +53,12 @@ class Holds:
         self._postponed.append(rows)
 
     def release_next(self) -> None:
-        """Make the rows of the first callback that is still postponed due now."""
         with self._logging_errors():
             self._postponed.popleft().release()
 
     @contextmanager
     def renewed(self) -> Iterator[None]:
-        """Keep the rows postponed during the block, however long it takes. A thread keeps moving their date."""
+        """Keep the rows postponed during the block, however long it takes."""
         if not self._postponed:
             yield
             return
@@ -89,7 +83,7 @@ class Holds:
     def _logging_errors(self) -> Iterator[None]:
         """Log a database error instead of raising it. The work is committed, so an error must not fail it."""
         try:
-            with own_statements():  # Each statement in the block has a time limit.
+            with own_statements():
                 yield
         except DatabaseError as error:
             self._ctx.log.warning(_NOT_UPDATED, HOLD_SECONDS, error)
@@ -109,7 +103,6 @@ class _CallbackRows:
     def collecting(self) -> Iterator[None]:
         """Note the rows that this connection inserts into the outbox during the block."""
         post_save.connect(self._note_command, OutboxCommand)
-        # Cancels are inserted in bulk, without `post_save`, so they have a signal of their own.
         cancels.stored.connect(self._note_cancels, self._connection)
         try:
             with self._connection.execute_wrapper(self._note_entries):
@@ -119,13 +112,11 @@ class _CallbackRows:
             cancels.stored.disconnect(self._note_cancels, self._connection)
 
     def postpone(self) -> None:
-        """Date the rows in the future."""
         for entries in self._entries(self._digests):
             self._destinations.update(entries.values_list("destination", flat=True))
         self.make_due_in(HOLD_SECONDS)
 
     def release(self) -> None:
-        """Make all rows due now, and wake the relay."""
         with transaction.atomic(self._alias):
             self.make_due_in(0)
             for destination in self._destinations:

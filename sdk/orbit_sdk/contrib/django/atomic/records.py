@@ -1,13 +1,10 @@
 """Commits the writes of an atomic task or step together with its completion record.
 
-The *completion record* is a row in the project's database that stores the result. An attempt that finds a result there
-returns it and does not call the function. Every transaction begins by writing the record, so the attempts and lookups
-of one piece of work run one at a time.
+Every transaction begins by writing the record, so the attempts and lookups of one piece of work run one at a time.
 
 After an attempt was interrupted, Orbit has a worker look up whether it has committed (`settle`). If there is no result,
 the answer is "no". But the attempt may only be stalled, and could still commit after that answer. So the lookup leaves
-a *fence* in the record: the attempt's fencing token. An attempt whose token is not above the fence fails before it
-calls the function. (Each claim of a task gets a higher token.)
+a fence, and an attempt whose token is not above it fails before it calls the function.
 
 The fences are in the record itself, because under REPEATABLE READ only a locked row is certain to be current.
 """
@@ -98,10 +95,10 @@ class _Completion:
             # Each task ID has its own fence, because a replay shares the record but has tokens of its own.
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
-            callbacks = Callbacks(self._ctx, self._connection)  # It takes over the `on_commit` callbacks from here on.
+            callbacks = Callbacks(self._ctx, self._connection)
             with refusing_escapes(self._ctx, self._connection), deferring_children(self._ctx, self._connection):
                 result = function()
-            callbacks.before_commit()  # Those that only write to the outbox run now, and the others after the commit.
+            callbacks.before_commit()
             record.children = encode_children(callbacks.published)
             self._store(record, result)
             try:
@@ -149,10 +146,9 @@ class _Completion:
             used_at=timezone.now(),
         )
         with transaction.atomic(self._alias):
-            record = lock_record(self._connection, new)  # It inserts `new` if no record has its key.
+            record = lock_record(self._connection, new)
             # Once Orbit has forgotten an idempotency key, a caller can use it for new work, which gets the same record
-            # key. Its origin time is then at least KEY_REUSE_SECONDS away from the record's. The old result must not
-            # count for the new work, so a new record replaces it.
+            # key. The old result must not count for that work.
             is_of_other_work = abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS
             if is_of_other_work:
                 new.save(using=self._alias)
@@ -170,8 +166,7 @@ class _Completion:
             if not may_be_outage_or_missing_table and not refuses_writes(error):
                 raise
             if not is_temporary(self._connection, error):
-                # A missing table gets a clearer error. The original error is raised if the table exists
-                # (`has_records`), or if the transaction is broken, so that no query can check.
+                # A broken transaction allows no query for whether the table is missing.
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error

@@ -1,8 +1,4 @@
-"""Runs the statements that every atomic task or step needs for its completion record.
-
-They are plain SQL, because building them with the ORM takes longer than a typical task's own queries.
-`CompletionRecord` describes the columns.
-"""
+"""Locks and writes completion records in plain SQL, because the ORM takes longer than a typical task's queries."""
 
 import json
 from collections.abc import Sequence
@@ -14,8 +10,6 @@ from django.db.backends.utils import CursorWrapper
 from orbit_sdk.contrib.django.models import CompletionRecord
 
 LOCK_WAIT_SECONDS = 5
-# The columns that are read back. `origin_time` is when Orbit first accepted the work. `fences` has, for each task ID,
-# the highest fencing token that must not commit.
 _STORED = "origin_time, result, attempt_id, children, fences"
 
 _Values = Sequence[str | int | datetime | None]

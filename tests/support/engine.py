@@ -22,6 +22,8 @@ from tests.support.scratch import one_run
 SQLITE, MYSQL, POSTGRESQL = "sqlite", "mysql", "postgresql"
 # Whether the test that runs is marked as one that stands on a database (tests/conftest.py).
 is_expected = True
+# A forked child drops its `atexit` handlers. Without this reference, that would collect the stack and stop the server.
+_postgres = ExitStack()
 
 
 def chosen_engine() -> str:
@@ -42,9 +44,8 @@ def _prepare() -> None:
         atexit.register(server.stop)
         os.environ["ORBIT_TEST_MYSQL_URL"] = server.url
     if chosen_engine() == POSTGRESQL and not os.environ.get("ORBIT_TEST_POSTGRES_URL"):
-        stack = ExitStack()
-        atexit.register(stack.close)
-        os.environ["ORBIT_TEST_POSTGRES_URL"] = stack.enter_context(private_postgres()).url
+        atexit.register(_postgres.close)
+        os.environ["ORBIT_TEST_POSTGRES_URL"] = _postgres.enter_context(private_postgres()).url
 
 
 def worker_name() -> str:

@@ -179,7 +179,7 @@ def _is_outbox_method(callee: object) -> bool:
         return all(task.app.config.outbox for task in owner.tasks)
     if issubclass(kind, TaskHandle):
         # Only the handle of a task that went through the outbox has a reference.
-        return callee.name == "signal" and "reference" in vars(owner)
+        return "reference" in vars(owner)
     # A `Controls` object, such as a result, cancels or signals its `task`.
     return _is_outbox_task(owner.task if issubclass(kind, Controls) else owner)
 

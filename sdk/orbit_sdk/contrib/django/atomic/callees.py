@@ -59,11 +59,10 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
     variables = _variables(function, with_defaults=function is callback)
     stack: list[object] = []
     calls: list[Call] = []
-    announced_keywords: tuple[str, ...] = ()  # by KW_NAMES, for the next call
     for instruction in dis.get_instructions(function):
         name = instruction.opname
         growth = dis.stack_effect(instruction.opcode, instruction.arg)  # negative if the stack shrinks
-        if name in ("RETURN_VALUE", "RETURN_CONST"):
+        if name == "RETURN_VALUE":
             has_exception_handlers = bool(function.__code__.co_exceptiontable)
             return None if has_exception_handlers else calls  # An `except` block could make further calls.
         if name.startswith(_LOADS):
@@ -73,23 +72,20 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
             stack += [_imported(variables.get(variable, UNKNOWN)) for variable in loaded]
         elif name == "PUSH_NULL":
             stack.append(_NULL)
-        elif name in ("LOAD_ATTR", "LOAD_METHOD"):
+        elif name == "LOAD_ATTR":
             attribute = Attribute(value_of(stack[-1]), instruction.argval)
             stack[-1:] = [attribute] * (growth + 1)  # A method takes two places.
         elif name in _CALLS:
             operand_count = 1 - growth  # A call replaces its operands with one result.
             operands = stack[-operand_count:]
             callee = next(operand for operand in operands if operand is not _NULL)
-            call = Call(callee, _keywords_of_call(name, stack, announced_keywords))
+            call = Call(callee, _keywords_of_call(name, stack))
             calls.append(call)
             stack[-operand_count:] = [call]
-            announced_keywords = ()
         elif name.startswith(_COMPUTING):  # It replaces its operands with one value.
             value = instruction.argval if name == "LOAD_CONST" else UNKNOWN
             operand_count = 1 - growth
             stack[len(stack) - operand_count :] = [value]
-        elif name == "KW_NAMES":
-            announced_keywords = function.__code__.co_consts[instruction.arg or 0]
         elif name in _WITHOUT_VALUE:
             del stack[len(stack) + growth :]
         else:
@@ -97,11 +93,11 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
     return None
 
 
-def _keywords_of_call(opname: str, stack: list[object], announced: tuple[str, ...]) -> tuple[str, ...] | None:
+def _keywords_of_call(opname: str, stack: list[object]) -> tuple[str, ...] | None:
     """Return the names of the keyword arguments of a call instruction, or None if they are unknown."""
     if opname == "CALL_FUNCTION_EX":  # It unpacks its arguments.
         return None
-    names = stack[-1] if opname == "CALL_KW" else announced
+    names = stack[-1] if opname == "CALL_KW" else ()
     return names if isinstance(names, tuple) else None
 
 

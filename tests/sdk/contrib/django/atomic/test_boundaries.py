@@ -84,6 +84,7 @@ class TestCallbacks:
             partial(handle.signal, "paid"),
             lambda: result.signal("paid"),
             result.cancel,
+            handle.cancel,
         ]
         for expected, callback in enumerate(callbacks, outbox_rows() + 1):
             with django_capture_on_commit_callbacks(execute=True):

@@ -53,13 +53,14 @@ class UnsentEntries:
     def _batches(
         self, ranges: tuple[Q, ...], condition: Q, before: int | None, size: int
     ) -> Iterator[QuerySet[OutboxEntry]]:
-        """Yield queries that each apply the condition to up to `size` candidates, newest first."""
+        """Yield queries that each apply the condition to a batch of candidates, newest first. The first has `size`."""
         # Inside CASE, the condition cannot make the planner prefer another index to the primary key.
         matches = Case(When(Q(condition, destination=self._destination), then=True), default=False)
         matching = self._entries.alias(matches=matches).filter(matches=True)
         entry_ids = self._ids(ranges, before)
         while batch := list(islice(entry_ids, size)):
             yield matching.filter(pk__in=batch)
+            size = min(size * GROWTH, IDS_PER_QUERY)  # The condition may reject thousands of candidates.
 
     def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
         """Yield the IDs of the tag's unsent entries below the ID `before`, newest first."""

@@ -97,6 +97,7 @@ def _of_entries(backend: SendsToOrbit, entries: Iterable[OutboxEntry]) -> Iterat
 
 
 def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | None) -> Iterator[Listed]:
+    read_count = 0
     while True:
         page = backend.reader.with_tag(search)
         entries = {} if outbox is None else outbox.of_tasks(page)  # the tasks' outbox entries, by task ID
@@ -107,7 +108,9 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | 
                 yield Listed(building.project_time(match.task.created_at), result, call_key(entry))
         if len(page) < search.limit:
             return
-        search = search._replace(before=page[-1].task)
+        # Another page is needed only if tasks were skipped. Many more may follow, so the pages grow.
+        read_count += len(page)
+        search = search._replace(before=page[-1].task, limit=min(read_count, PAGE_LIMIT_MAX))
 
 
 def _handlers(given: object) -> list[str]:

@@ -16,7 +16,7 @@ from django.db.backends.signals import connection_created
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
-from orbit_sdk import ChildCounts, ConnectionLost, NotFound, RetryPolicy, SubmitTask, WaitTimeout
+from orbit_sdk import BatchItem, ChildCounts, ConnectionLost, NotFound, RetryPolicy, SubmitTask, WaitTimeout
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -181,6 +181,30 @@ def test_a_tag_cancels_its_child_of_a_shared_task_that_is_spared(tasks, start, o
     Relay(orbit).run_once()
 
     assert (orbit.get_task(job.id).cancel_requested, orbit.get_task(child).state) == (False, "CANCELED")
+
+
+def found_and_queries(backend, **search):
+    with (
+        patch.object(OrbitTables, "rows", autospec=True, side_effect=OrbitTables.rows) as in_orbit,
+        CaptureQueriesContext(connections[PROJECT]) as queries,
+    ):
+        found = [result.id for result in backend.find_results(**search)]
+    return found, in_orbit.call_count + sum("orbit_outbox" in query["sql"] for query in queries)
+
+
+@without_node
+def test_tasks_of_other_kinds_are_skipped_in_few_queries(tasks, orbit):
+    tag, backend = secrets.token_hex(4), tasks.add.get_backend()
+    job = tasks.add.using(tags=tag).enqueue(1, 2)
+    Relay(orbit).run_once()
+    other = SubmitTask("documents", "other", None, tags=[tag])
+    for _ in range(2000 // 25):
+        orbit.submit_tasks([BatchItem(secrets.token_hex(8), other) for _ in range(25)])
+
+    for filters, most in (({"task": tasks.add}, 8), ({}, 60)):
+        found, queries = found_and_queries(backend, tag=tag, **filters)
+        assert found == [job.id]
+        assert queries <= most
 
 
 @without_node

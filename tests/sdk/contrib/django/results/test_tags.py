@@ -207,6 +207,27 @@ def test_superseded_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
     assert_not_more(work_after(1000), few)
 
 
+def test_waiting_calls_of_other_tasks_are_skipped_in_few_queries(django_assert_max_num_queries):
+    mine = task(follow, tags="me")
+    result = mine.enqueue()
+    task(parent, takes_context=True, tags="me").enqueue_many([((), {})] * 2000)
+
+    with django_assert_max_num_queries(20):
+        assert ids(find("me", task=mine)) == [result.id]
+
+
+def test_pages_are_complete_between_tasks_of_other_kinds(orbit):
+    newest = []
+    for others in (0, 1, 9, 0, 2, 30):
+        sent(orbit, result := task(follow, tags="me").enqueue())
+        newest.insert(0, result.id)
+        for number in range(others):
+            other = SubmitTask("default", "other", None, tags=["me"])
+            orbit.submit_task(f"{result.id}:{number}", other)
+
+    assert pages("me", 2) == [newest[:2], newest[2:4], newest[4:]]
+
+
 def test_cancel_all_spares_on_failure_tasks_among_many_entries(orbit):
     later = timezone.now() + timedelta(hours=1)
     follower = task(follow, retry=1, tags="order")

@@ -226,4 +226,8 @@ def prune(world, dice):
     retention = Retention(sleep=lambda seconds: None)
     while retention.step():
         pass
-    Relay(world.client).catch_up()
+    world.relays_at_work += 1
+    try:
+        Relay(world.client).catch_up()
+    finally:
+        world.relays_at_work -= 1

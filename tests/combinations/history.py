@@ -91,6 +91,7 @@ class SeenTask:
     state: str = ""
     attempts: int = 0
     is_asked_to_stop: bool = False
+    has_timeout: bool = False
     is_dismissed: bool = False
     is_replayed: bool = False
     superseded_by: str | None = None
@@ -303,6 +304,7 @@ class History:
             debounce_key=None if original or not row.is_debounced else self._debounce_key(call, parent),
             resource_key=row.resource and row.resource.resource_key,
             deadline_at=row.deadline_at,
+            has_timeout=row.attempt_timeout_ms is not None,
             halts=not row.sequence_continues,
             place=original.place if original and original.has_failed_in_place else task_id,
         )

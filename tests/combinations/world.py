@@ -249,7 +249,7 @@ class World:
         script.is_asked_to_stop = is_asked_to_stop
         project.current.set(script)
         with _busy(attempt):
-            attempt.worker.call_function(attempt)
+            _without_handled_exception(attempt.worker.call_function, attempt)
         report = attempt.report
         self.log(f"{attempt.name} runs: {report.outcome} {report.code or ''} {report.message[:80]}{report.wait or ''}")
 
@@ -276,3 +276,12 @@ def _busy(attempt):
         yield
     finally:
         attempt.is_busy = False
+
+
+def _without_handled_exception(function, *arguments):
+    """An attempt can run in the middle of another's `except Cancelled`, and must not look as if it undid too."""
+    try:
+        raise LookupError
+    except LookupError as cover:
+        cover.__context__ = None
+        function(*arguments)

@@ -12,6 +12,7 @@ from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.worker.outcomes import lost
 from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.upkeep.retention import Retention
+from tasks_app.models import Attempt
 from tests.combinations import options
 from tests.combinations.installation import LEASE_SECONDS, PROJECT_DATABASE, RETENTION_DAYS
 from tests.combinations.options import HOUR, MINUTE
@@ -172,6 +173,9 @@ def deploy(world, dice):
     world.log(f"a deploy interrupts {attempt.name}")
     attempt.report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
     attempt.task.may_work_until = timezone.now() + timedelta(seconds=LEASE_SECONDS)
+    stored = Attempt.objects.filter(task_id=attempt.task.task_id).select_related("task").latest("number")
+    timeout_ms = stored.task.attempt_timeout_ms
+    attempt.task.times_out_at = timeout_ms and stored.started_at + timedelta(milliseconds=timeout_ms)
     if script.has_completed_step:
         attempt.task.interrupted_after_progress = attempt.task.attempts
     world.finish(attempt)

@@ -91,7 +91,6 @@ class SeenTask:
     state: str = ""
     attempts: int = 0
     is_asked_to_stop: bool = False
-    has_timeout: bool = False
     is_dismissed: bool = False
     is_replayed: bool = False
     superseded_by: str | None = None
@@ -104,6 +103,7 @@ class SeenTask:
     calls_before_unknown: float = math.inf  # while it is UNKNOWN: how many calls had been made when it became so
     interrupted_after_progress: int | None = None  # the number of the attempt
     may_work_until: datetime | None = None  # after a drain: a statement of the old process can run until then
+    times_out_at: datetime | None = None  # of the drained attempt, if it has a timeout
 
     @property
     def is_superseded(self):
@@ -304,7 +304,6 @@ class History:
             debounce_key=None if original or not row.is_debounced else self._debounce_key(call, parent),
             resource_key=row.resource and row.resource.resource_key,
             deadline_at=row.deadline_at,
-            has_timeout=row.attempt_timeout_ms is not None,
             halts=not row.sequence_continues,
             place=original.place if original and original.has_failed_in_place else task_id,
         )

@@ -103,7 +103,9 @@ def a_drained_task_gets_a_lease_to_end(world, attempt):
     task = attempt.task
     for other in world.history.tasks.values():
         may_work = other.may_work_until is not None and timezone.now() < other.may_work_until
-        is_itself = other is task and not task.has_timeout  # A timeout ends the last lease too.
+        # A timeout ends the last lease too, unless the task has a key.
+        has_timed_out = other.times_out_at is not None and other.times_out_at <= timezone.now()
+        is_itself = other is task and not has_timed_out
         if may_work and (is_itself or _keys_of(other) & _keys_of(task)):
             yield f"{task.name} started while the work that {other.name} had left could still run"
 

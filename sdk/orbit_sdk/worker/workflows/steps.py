@@ -160,7 +160,7 @@ class Steps:
         self._used_names.add(name)
 
     def admit(self, check: CancelCheck) -> None:
-        """Raise Cancelled if a cancel forbids new work. A once step goes on, because stopping leaves it UNKNOWN."""
+        """Raise Cancelled if a cancel forbids new work, except in a `once=True` step, which would become UNKNOWN."""
         if not self._is_inside_once_step():
             check.require_lease()
             check.before_new_work()

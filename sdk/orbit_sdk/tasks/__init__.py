@@ -4,8 +4,8 @@
 - A *call* is one request to run a task. Orbit receives it as a *submission* (`SubmitTask`).
 - A *key function* derives a key, such as `resource_key`, from a call's arguments.
 - A *plan* is Orbit's record of a schedule.
-- A *follow-up task*, or `follower`, is the task that `on_failure` or `on_settled` names. It gets the arguments of its
-  *cause*, the task that has failed or was settled.
-- A task *waits* by raising `Suspended`. That ends the attempt, and Orbit runs the task again later. A snooze is one
-  kind of wait.
+- A follow-up task gets the arguments of its *cause*, the task that has failed or was settled.
+- A task *waits* by raising `Suspended`, which ends the attempt. A snooze is one kind of wait.
+
+An invalid option raises ConfigError, and an invalid argument InvalidRequest.
 """

@@ -1,4 +1,4 @@
-"""Reads the calls given to `enqueue_many`, and submits many tasks directly to Orbit, without an outbox."""
+"""Reads the calls of `enqueue_many`, and submits them in batches."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,7 +18,6 @@ _ITEM_BYTES = 4096  # more than an item needs besides its payload
 
 
 def for_each_call[T](calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> list[T]:
-    """Apply `prepare` to the arguments of every call. An error keeps its class and names the call."""
     prepared = []
     for index, call in enumerate(calls):
         try:
@@ -43,10 +42,9 @@ def _arguments(call: object) -> tuple[Sequence[Any], Mapping[str, Any]]:
 def submit_many(
     client: OrbitClient, items: Sequence[BatchItem], submit_one: Callable[[BatchItem], Accepted], *, seconds: float
 ) -> list[Accepted]:
-    """Submit the items in order, after checking all of them. Orbit has no transaction that spans requests.
+    """Submit the items in order. All are checked first, because no transaction spans requests.
 
-    An item that is not accepted in its batch goes to `submit_one`, which returns its receipt or raises the error.
-    If a limit refuses an item, it is retried for up to `seconds`.
+    An item that its batch does not accept goes to `submit_one`. If a limit refuses it, it is retried for `seconds`.
     """
     for queue in {item.task.queue for item in items}:
         look_up_queue(client, queue, seconds=seconds)  # This caches the queue's ID, which the check below needs.
@@ -64,7 +62,6 @@ def submit_many(
 
 
 def _checked_sizes(client: OrbitClient, items: Sequence[BatchItem]) -> list[int]:
-    """Validate every item, and return the size of each payload in bytes. Raises InvalidRequest."""
     sizes = []
     first_with_key: dict[str, BatchItem] = {}
     for index, item in enumerate(items):
@@ -113,10 +110,7 @@ def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[
 
 
 def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted | None]:
-    """Return each item's receipt, or None if it is not known to be accepted.
-
-    Errors are not raised, because submitting such an item alone succeeds or reveals its own error.
-    """
+    """Return each item's receipt, or None. Submitting such an item alone succeeds or reveals its error."""
     try:
         result = client.submit_tasks(batch)
     except OrbitError:

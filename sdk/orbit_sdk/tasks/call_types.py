@@ -1,9 +1,6 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-Only *wrapped* values (see `orbit_sdk.encoding`) are converted back. For `def ship(order: UUID)`, a UUID arrives as a
-UUID, and a string as a string.
-
-Below, `name` selects the annotation: it is a parameter's name, or "return" for the result.
+Only wrapped values (see `orbit_sdk.encoding`) are converted back. `name` is a parameter's name, or "return".
 """
 
 import typing
@@ -25,7 +22,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class CallTypes:
-    """Converts one task's arguments and results. With `decimals_are_json`, a Decimal needs no annotation."""
+    """With `decimals_are_json`, a Decimal needs no annotation."""
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
         self._function = function
@@ -39,15 +36,13 @@ class CallTypes:
         self._var_keyword = name_by_kind.get(Parameter.VAR_KEYWORD, "**kwargs")
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the payload of a call: `args`, `kwargs` and, if any was converted, `typed`. Raises InvalidRequest."""
-
         def store(value: Any, name: str, place: str) -> Any:
             return self._stored(value, name, f"payload.{place}", self._decimals_are_json)
 
         return payload_of(*self.each(store, args, kwargs))
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()) -> Arguments:
-        """Restore the arguments that are wrapped, or that a payload's `typed` lists, for an attempt. Raises Fail."""
+        """Restore the arguments that are wrapped, or that a payload's `typed` lists."""
         try:
             return self.each(self._restored, *wrapped_arguments(args, kwargs, typed))
         except TypeMismatch as error:
@@ -64,16 +59,12 @@ class CallTypes:
         return restored(value, self._annotations.get(name))
 
     def with_choices(self, value: Any, name: str) -> Any:
-        """Restore enum members that are also strings or integers, such as Django's choices.
-
-        Such a member is valid JSON already, so it is stored unwrapped, and only the annotation shows its type.
-        """
+        """Restore enum members that are also strings or integers. They are valid JSON, so they are stored unwrapped."""
         if name not in self._names_with_enums:
             return value
         return _take_enum_members(value, self.with_tuples_and_enums(value, name))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
-        """Return the result as it is sent. Raises Fail, not retryable, if it cannot be sent."""
         try:
             return self._stored(value, "return", "result", decimals_are_json)
         except InvalidRequest as error:
@@ -93,11 +84,8 @@ class CallTypes:
         return self.with_choices(value, "return")
 
     def each(self, change: Callable[[Any, str, str], Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Return the arguments with each one replaced by `change(value, name, place)`.
-
-        Each stays as it was passed, by position or by name, because a decorator may rely on that.
-        """
-        names = self._positional + [self._var_positional] * len(args)  # It may be longer than needed.
+        """Apply `change(value, name, place)`. Arguments stay positional or named, as a decorator may rely on that."""
+        names = self._positional + [self._var_positional] * len(args)
         changed_args = [change(value, names[index], f"args[{index}]") for index, value in enumerate(args)]
         changed_kwargs = {}
         for key, value in kwargs.items():
@@ -115,7 +103,6 @@ class CallTypes:
         return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
 
     def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
-        """Return the value as JSON. Raises InvalidRequest if its annotation would not restore a converted value."""
         form = stored(value, place, decimals_are_json=decimals_are_json)
         was_converted = form is not value and is_wrapped(form)
         if was_converted:
@@ -124,7 +111,6 @@ class CallTypes:
         return form
 
     def _restored(self, value: Any, name: str, place: str) -> Any:
-        """Convert a wrapped value to its annotated type. Raises TypeMismatch."""
         return from_json(unwrapped(value), self._annotations.get(name, Any), place) if is_wrapped(value) else value
 
     def _readable(self, value: Any, name: str, place: str) -> Any:
@@ -135,10 +121,7 @@ class CallTypes:
 
 
 def _positional_names(function: Callable[..., Any], declared: Iterable[Parameter], *, takes_context: bool) -> list[str]:
-    """Return the names of the parameters that receive a caller's positional arguments, in order.
-
-    If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`.
-    """
+    """If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`."""
     positional_kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
     names = [parameter.name for parameter in declared if parameter.kind in positional_kinds]
     if takes_context:
@@ -153,10 +136,9 @@ def _names_an_enum(annotation: Any) -> bool:
 
 
 def _take_enum_members(value: Any, typed: Any) -> Any:
-    """Return `value` with the enum members from `typed`, which is the same value restored from its annotation.
+    """Return `value` with those enum members from `typed` that print like their values, as Django's choices do.
 
-    A member is taken only if it prints like its value, as Django's choices do. The caller may have passed the plain
-    string "red". If that arrived as a member that prints as "Color.RED", the task's output would change.
+    If the plain string "red" arrived as a member that prints as "Color.RED", the task's output would change.
     """
     if isinstance(value, list):
         return list(map(_take_enum_members, value, typed, strict=False))

@@ -1,8 +1,4 @@
-"""Builds and submits the calls of Django tasks, App tasks and flows.
-
-The caller checks the arguments and encodes the payload. `CallBuilder` adds the idempotency key, the options and the
-tenant. The resulting `Outgoing` goes to `submit_call`, or to a Django project's outbox.
-"""
+"""Adds the idempotency key, options and tenant to a call's payload, and submits the call."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
@@ -26,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Scope:
-    """Adapts the names in a call to its tenant. This class is for a program without tenants, and changes nothing."""
+    """Adapts the keys, tags and schedule names of a call to its tenant. This base class is for no tenants."""
 
     tenant: str | None = None
 
@@ -35,18 +31,15 @@ class Scope:
         return True
 
     def name(self, name: str) -> str:
-        """Return a key, a tag or a schedule's name as Orbit stores it."""
         return name
 
     def idempotency_key(self, key: str | None) -> str | None:
         return key
 
     def tags(self, tags: Collection[str]) -> tuple[str, ...]:
-        """Return the call's tags as Orbit stores them. Raises ConfigError."""
         return tuple(tags)
 
     def submission(self, submission: SubmitTask) -> SubmitTask:
-        """Return the submission with the keys and tags that Orbit stores. Raises ConfigError."""
         return submission
 
 
@@ -54,17 +47,15 @@ NO_TENANTS = Scope()
 
 
 class Tenants:
-    """What App tasks need to know of a program's tenants. This class is for a program that has none."""
+    """What App tasks need to know of a program's tenants. This base class is for no tenants."""
 
     def current_scope(self) -> Scope:
-        """Return the scope of a call that is made now. Raises ConfigError."""
         return NO_TENANTS
 
     def scope_of_child(self, parent_tags: Iterable[str]) -> Scope:
         return NO_TENANTS
 
     def activated(self, tags: Iterable[str], attempt: Context | None = None) -> AbstractContextManager[None]:
-        """Return a context manager that activates the tenant of a task with these tags."""
         return nullcontext()
 
     def activated_in_coroutine(self, attempt: Context) -> AbstractAsyncContextManager[None]:
@@ -72,11 +63,9 @@ class Tenants:
 
 
 class Outgoing(NamedTuple):
-    """A call that is ready to send."""
-
     key: str  # the idempotency key
     is_new: bool  # The key is random, so no earlier call has it.
-    template: SubmitTask  # the submission without its payload; calls with the same options share this object
+    template: SubmitTask  # shared by calls with the same options, so it has no payload
     payload: Any
 
     @property
@@ -85,10 +74,7 @@ class Outgoing(NamedTuple):
 
 
 class CallBuilder:
-    """Builds calls of one task. `base` has what is not among the `options`: its name, queue, priority and start time.
-
-    The methods take the arguments as the task will receive them, for key functions. They raise ConfigError.
-    """
+    """Builds calls of one task. `base` has its name, queue, priority and start time."""
 
     def __init__(self, base: SubmitTask, options: TaskOptions, parameters: Parameters, scope: Scope) -> None:
         self._base = base
@@ -100,10 +86,7 @@ class CallBuilder:
     def key(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], content: object, *, for_outbox: bool
     ) -> tuple[str, bool]:
-        """Return the call's idempotency key, and whether it is random.
-
-        Without the option `key`, a workflow derives one, and may use the call's `content` for that.
-        """
+        """Return the idempotency key, and whether it is random. A workflow may derive the key from `content`."""
         given = self._scope.idempotency_key(self._options.key_for(args, kwargs, self._parameters))
         repeatable = given or workflow_calls.next_key(self._base.handler, content)
         if repeatable is not None:
@@ -128,7 +111,6 @@ def submit_call(client: OrbitClient, call: Outgoing, definition: Definition, *, 
 def submit_calls(
     client: OrbitClient, calls: Sequence[Outgoing], definition: Definition, *, seconds: float
 ) -> list[Accepted]:
-    """Like `submit_call` for each call, in few requests."""
     items = [BatchItem(call.key, call.submission) for call in calls]
     return submit_many(client, items, lambda item: _submit(client, item, definition, seconds), seconds=seconds)
 

@@ -1,7 +1,4 @@
-"""Cancels a task, signals it and reads its progress, for Django results and App handles alike.
-
-Both inherit their public methods from `Controls`, which validates a request and passes it to a `Control`.
-"""
+"""Cancels a task, signals it and reads its progress, for Django results and App handles alike."""
 
 import asyncio
 import hashlib
@@ -60,8 +57,6 @@ class Control(Protocol):
 
 
 class Controls:
-    """The methods that results and handles share."""
-
     __slots__ = ()
 
     def _control(self) -> Control:
@@ -127,10 +122,7 @@ class Controls:
 
 
 class DirectControl:
-    """Acts on a task that Orbit has accepted. Every refusal is raised.
-
-    `call` is the reference of the call that is acting, which may be one of several that share the task.
-    """
+    """Acts on a task that Orbit has accepted. `call` is the reference of one of the calls that share the task."""
 
     def __init__(self, client: OrbitClient, task_id: str, call: str | None = None) -> None:
         self._client = client
@@ -166,13 +158,12 @@ class DirectControl:
 
 
 def warn_of_refused(task_ids: Sequence[str]) -> None:
-    """Log the descendants that a cancel has left out."""
     if task_ids:
         _log.warning("Descendants outside the credential's scope were not canceled: %s", ", ".join(task_ids))
 
 
 def signal_key(task_id: str, name: str) -> str:
-    """The idempotency key of a signal. A task accepts each name once, so every sender can derive the same key."""
+    """A task accepts each name once, so every sender can derive the same idempotency key."""
     return f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
 
 

@@ -23,10 +23,7 @@ _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 
 
 def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) -> object:
-    """Return `call()`, or raise Suspended so that the task waits for the database.
-
-    It waits if an outage is under way before the call, or if one makes the call fail and the task may run again.
-    """
+    """Return `call()`, or wait if an outage precedes the call or makes it fail."""
     _wait_before_start(ctx)
     try:
         return call()
@@ -36,7 +33,6 @@ def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) 
 
 
 async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Awaitable[object]]) -> object:
-    """`run_or_wait` without blocking the event loop."""
     if outages.is_suspected(MAIN_ALIAS):
         await asyncio.to_thread(_wait_before_start, ctx)
     try:
@@ -48,10 +44,7 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
 
 
 def may_repeat_atomic(ctx: Context, options: TaskOptions) -> bool:
-    """Whether an atomic task may run again after an outage has interrupted it.
-
-    That needs the retry mode SAFE, because the rollback undoes the task's database writes, but not its other effects.
-    """
+    """Whether an interrupted atomic task may run again. The rollback undoes only its database writes."""
     is_safe_by_definition = options.retry is None or options.retry.mode == RetryMode.SAFE  # `atomic` implies SAFE.
     return _has_safe_policy(ctx, if_unreadable=is_safe_by_definition)
 
@@ -66,23 +59,18 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
         state = AttemptState(ctx)
         if state.has_steps:
-            # The interrupted step may have recorded the exception, which a later attempt would only replay. `fail`
-            # cancels the record, so that the step runs again.
+            # Cancel the interrupted step's record of the exception, which a later attempt would only replay.
             drive(state.steps.fail(error), perform)
         raise postponed(ctx, _REASON) from error
 
 
 def _is_in_worker() -> bool:
-    """Whether a real worker runs the attempt.
-
-    An in-memory Orbit may advance its clock to the end of each wait, so waiting for the database would be a busy loop.
-    """
+    """An in-memory Orbit may advance its clock to the end of each wait, which would make a busy loop."""
     # Only an in-memory Orbit borrows the test's connections.
     return borrowed_blocks(MAIN_ALIAS) is None
 
 
 def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
-    """Whether the task may run again after an error. It may not if a reconcile function or an operator must decide."""
     state = AttemptState(ctx)
     if not state.may_retry or options.reconcile is not None:
         return False
@@ -96,7 +84,6 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
 
 @without_retries()  # Orbit may share the database that is down.
 def _has_safe_policy(ctx: Context, *, if_unreadable: bool) -> bool:
-    """Ask Orbit whether the task's retry mode is SAFE. Return `if_unreadable` if the request fails."""
     # The task's options do not settle this, because the call may have replaced the retry policy.
     try:
         return AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE

@@ -1,7 +1,6 @@
-"""Reads the endings that Orbit keeps for workers to follow up (docs/internals/decisions/workflows.md).
+"""Reads the endings that Orbit keeps until a worker confirms them.
 
-Orbit lists an ending until a worker *confirms* it, so a worker stores no position and a crash loses nothing. Several
-workers can get the same ending, so whatever follows it must be safe to repeat.
+Several workers can get the same ending, so whatever follows it must be safe to repeat.
 """
 
 import logging
@@ -39,7 +38,7 @@ from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-# The time between checks for follow-up tasks. The lease of a project's job lasts longer than this.
+# The lease of a project's job must last longer than this.
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
 # These errors pass by themselves or affect all items alike, so they are raised and postpone nothing.
@@ -49,7 +48,7 @@ _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
 @dataclass(frozen=True)
 class Ending(Model):
-    """An ending, with the task's state and revision at that time. A failure has no `event_type`."""
+    """The task's state and revision when it ended. A failure has no `event_type`."""
 
     ending_id: Id
     task_id: Id
@@ -76,10 +75,9 @@ def _read_endings(answer: Answer) -> list[Ending]:
 
 
 class Watcher:
-    """Enqueues the follow-up tasks that `option` names, for the tasks whose names `handlers` returns.
+    """Enqueues the follow-up tasks that `option` names.
 
-    `follow` gets the cause of each follow-up task. It returns False to leave the ending to a worker with other
-    code, and raises an error only if a retry may fix it. For `check_health`, see `Postponed`.
+    `follow` returns False to leave an ending to a worker with other code, and raises only if a retry may fix that.
     """
 
     def __init__(
@@ -98,7 +96,7 @@ class Watcher:
         self._left: set[Ending] = set()  # for other workers
 
     def run_once(self) -> int:
-        """Follow up one page of endings, and confirm them. Return the page's length, or 0 if nothing was new."""
+        """Follow up one page of endings. Return its length, or 0 if nothing was new."""
         self._postponed.retry_due()
         page = self._unconfirmed()
         while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):  # It would hide the newer endings.
@@ -109,7 +107,7 @@ class Watcher:
         return len(page) if new else 0
 
     def start(self) -> None:
-        """Have Orbit record the endings from now on. Raises ConfigError if this worker may not read them."""
+        """Have Orbit record the endings from now on."""
         try:
             self._unconfirmed()
         except PermissionDenied as error:
@@ -117,7 +115,6 @@ class Watcher:
             raise ConfigError(f"{self._option} {needs}: {error}") from None
 
     def _unconfirmed(self, after: str | None = None) -> list[Ending]:
-        """Return the oldest page of endings."""
         names = sorted(self._handlers())
         endings = []
         for first in range(0, len(names), HANDLERS_MAX):
@@ -174,10 +171,7 @@ def _cause_of(option: str, ending: Ending, task: Task) -> Cause:
 def enqueueing(
     cause: Cause, name: str, *, is_sensitive: bool, may_pass: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
-    """Surround the call of the follow-up task `name`. Raise an error only if a retry may fix it, and log the others.
-
-    `is_sensitive` is that task's own option. `may_pass` has further errors that are worth a retry.
-    """
+    """Log the errors that no retry can fix, and raise the others, which include those in `may_pass`."""
     with masking([cause.payload, cause.result], when=cause.sensitive or is_sensitive), inheriting(cause.restore_token):
         try:
             yield
@@ -199,10 +193,9 @@ class _Item(NamedTuple):
 
 
 class Postponed:
-    """The follow-up tasks that could not be enqueued, which are retried at growing intervals.
+    """Retries follow-up tasks at growing intervals, so that one's error does not block the others.
 
-    One item's error must not block the items behind it. `check_health` is called after an error, and raises if the
-    cause is an outage of something that every item needs.
+    `check_health` raises if an error is due to an outage that affects them all.
     """
 
     def __init__(self, check_health: Callable[[], object] = lambda: None) -> None:
@@ -216,7 +209,7 @@ class Postponed:
         return name in self._items
 
     def attempt(self, name: str, enqueue: Callable[[], None]) -> bool:
-        """Call `enqueue`, which must be safe to repeat, and return whether it succeeded. Logs show `name`."""
+        """Call `enqueue`, which must be safe to repeat, and return whether it succeeded."""
         earlier = self._items.get(name)
         try:
             enqueue()

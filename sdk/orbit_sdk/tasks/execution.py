@@ -1,7 +1,4 @@
-"""Runs the function of a Django task or an App task as one of the worker's handlers.
-
-A task can set its outcome by raising `Retry` or `Fail`, which are kinds of `HandlerExit`, or `Unknown`.
-"""
+"""Runs the function of a Django task or an App task as one of the worker's handlers."""
 
 import inspect
 import sys
@@ -42,21 +39,15 @@ def attempt(
     middleware: Sequence[Middleware],
     task_context: Any = None,
 ) -> Iterator[None]:
-    """Wrap the call of a task's function, which takes its arguments from `ctx.args` and `ctx.kwargs`.
+    """Wrap the call of a task's function in its middleware, and note whether a failure may be retried.
 
-    Middleware receives `task_context`, or else `ctx`. If the function raises:
-
-    - Middleware sees the exception, unless it is a wait. `_is_shown_to_middleware` has the exact rule.
-    - Middleware cannot suppress the exception, because the task would succeed without a result.
-    - Middleware can replace the exception, unless it is Unknown. Another error could get the task retried, although
-      its work may already be done.
-
-    After an exception, this sets `ctx._may_retry` and `ctx._retry_requested`, which the worker reads for its report.
+    Middleware cannot suppress an exception, because the task would succeed without a result. Nor can it replace
+    Unknown: another error could get the task retried, although its work may be done.
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
     ctx._step_retry, ctx._retry_on = options.step_retry, options.retry_on
     ctx._retry_requested = False
-    task_error: BaseException | None = None  # what the function raised, before any middleware replaced it
+    task_error: BaseException | None = None
     has_returned = False
     try:
         with workflow_calls.unkeyed(), ExitStack() as entered:
@@ -85,10 +76,10 @@ def attempt(
 
 
 def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
-    """Whether the exception passes through the middleware. Of the waits, only the snooze of a task without steps does.
+    """Of the waits, middleware sees only the snooze of a task without steps.
 
-    Suppose that a middleware opens a transaction. A snooze says that the attempt has had no effect, so the transaction
-    must roll back. But a task with steps must keep the writes of its recorded steps, which will not run again.
+    A snooze says that the attempt has had no effect, so a middleware's transaction must roll back. But a task with
+    steps must keep the writes of its recorded steps, which will not run again.
     """
     if not is_suspension(error):
         return True
@@ -99,8 +90,6 @@ def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
 
 @dataclass(frozen=True)
 class _Unsuppressed:
-    """Keeps a context manager from suppressing an exception."""
-
     manager: Any
 
     def __enter__(self) -> None:
@@ -111,20 +100,15 @@ class _Unsuppressed:
 
 
 def require_explicit_retry(ctx: Context, error: BaseException) -> None:
-    """Make the attempt request a retry only if `error` is `Retry`, and not because `retry_on` lists it.
-
-    This matters only in the retry mode ON_REQUEST, in which Orbit retries no other failure.
-    """
+    """In the mode ON_REQUEST, retry only if `error` is `Retry`, and not because `retry_on` lists it."""
     ctx._retry_requested &= _requests_retry(error, retry_on=())
 
 
 def is_suspension(error: BaseException) -> bool:
-    """Whether the exception only means that the task waits."""
     return all(isinstance(leaf, Suspended) for leaf in _leaves(error))
 
 
 def is_simulated_crash(error: BaseException) -> bool:
-    """Whether a test has made the worker die. A dead worker reports nothing."""
     return any(isinstance(leaf, Died) for leaf in _leaves(error))
 
 
@@ -133,14 +117,12 @@ def is_unknown(error: BaseException) -> bool:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """Whether `retry_on` allows a retry after `error`. A group is retried only if each of its exceptions would be."""
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
 
 
 def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
-    """Whether the mode ON_REQUEST retries after `error`. For a group, each of its failures must ask for that."""
     if isinstance(error, HandlerExit):
         return isinstance(error, Retry)
     # A group counts as one exception if `retry_on` lists the group's own class.
@@ -155,11 +137,7 @@ def _leaves(error: BaseException) -> list[BaseException]:
     return [leaf for member in error.exceptions for leaf in _leaves(member)]
 
 
-# -- Middleware
-
-
 def load_middleware(given: object, setting: str) -> list[Middleware]:
-    """Import a list of dotted paths or callables. Raises ConfigError, which names `setting`."""
     if not isinstance(given, list | tuple):
         raise ConfigError(f"{setting} must be a list of dotted paths, not {given!r}")
     return [_load(item, f"{setting}[{number}]") for number, item in enumerate(given)]
@@ -212,9 +190,6 @@ def _takes_context(factory: Any) -> bool:
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
 
 
-# -- Registration
-
-
 def register(
     handlers: Handlers,
     function: HandlerFunction,
@@ -226,10 +201,7 @@ def register(
     reconcile: HandlerFunction | None = None,
     middleware: EnterMiddleware | None = None,
 ) -> None:
-    """Add a task's handler under its name and its aliases. Raises ConfigError.
-
-    With `process=True`, a child process calls `load`, which must be picklable, to get the same handler.
-    """
+    """Add a task's handler under its name and aliases. A child process calls `load`, which must be picklable."""
     is_process, has_steps = bool(options.process), bool(options.steps)
     # `handlers.add` rejects a coroutine function with `process=True`, and would not recognize a wrapped one.
     if is_process and not inspect.iscoroutinefunction(function):
@@ -261,12 +233,10 @@ def reconciler(
     enter_attempt: EnterMiddleware,
     convert: Callable[[object], object],
 ) -> HandlerFunction:
-    """Wrap a reconcile function for the worker. `convert` prepares a result as for the task's own function.
+    """Wrap a reconcile function for the worker. `convert` prepares its result.
 
-    `enter_attempt` enters the task's middleware, which may change the arguments or select a tenant.
-
-    If the reconcile function raises Fail, it has found that the work failed. A Fail from anywhere else, such as for an
-    invalid payload, says nothing about the work. It becomes an OrbitError, which leaves the task UNKNOWN.
+    Only the function's own Fail means that the work failed. Another one, as for an invalid payload, becomes an
+    OrbitError, which leaves the task UNKNOWN.
     """
 
     def ask(ctx: Context, payload: Any) -> object:
@@ -300,10 +270,7 @@ def _awaited(answer: object, ctx: Context) -> object:
 
 @dataclass(frozen=True)
 class _ProcessHandler:
-    """The handler of a task with `process=True`, which the worker pickles to send it to a child process.
-
-    A decorated function cannot be pickled by name. So only `load` is sent, and the child calls it to get the function.
-    """
+    """A decorated function cannot be pickled by name, so a child process gets only `load`, and calls that."""
 
     function: HandlerFunction
     load: Callable[[], HandlerFunction]
@@ -316,7 +283,6 @@ class _ProcessHandler:
 
 
 def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> PreparedCall:
-    """Unpickle a `_ProcessHandler`. The child loads the `PreparedCall` before the attempt begins."""
     return PreparedCall(partial(_load_in_child, load, needs_django))
 
 

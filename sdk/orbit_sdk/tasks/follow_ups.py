@@ -1,7 +1,4 @@
-"""Builds the arguments of follow-up tasks, and checks their signatures and those of reconcile functions.
-
-No signature here includes the task's context.
-"""
+"""Builds the arguments of follow-up tasks, and checks their signatures, which here never include the context."""
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -14,10 +11,10 @@ _FAILURE_DETAILS = ("state", "error", "result_id")
 
 
 class Cause(NamedTuple):
-    """What a follower is built from: a task that has ended in Orbit, or an outbox entry that has failed."""
+    """A task that has ended in Orbit, or an outbox entry that has failed."""
 
-    option: str  # that names the follower
-    key: str  # the follower's idempotency key, which is the same in every process and every release
+    option: str  # `on_failure` or `on_settled`
+    key: str  # the follow-up task's idempotency key, which no release may change
     id: str  # of the task, or the reference of the entry
     handler: str
     handler_version: str
@@ -26,7 +23,7 @@ class Cause(NamedTuple):
     tags: Collection[str]
     state: str
     error: dict[str, str] | None
-    restore_token: str | None  # set if the follower may already have run before a restore from a backup
+    restore_token: str | None  # set if the follow-up task may have run before a restore
     result: Any = None
 
 
@@ -37,7 +34,6 @@ def follower_kwargs(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """Return `kwargs` with the details of the cause that the follower takes."""
     if cause.option == ON_FAILURE:
         details = {"state": cause.state, "error": cause.error, "result_id": cause.id}
         return {name: details[name] for name in _failure_details(original, follower)} | dict(kwargs)
@@ -53,7 +49,6 @@ def follower_kwargs(
 def signature_warning(
     option: str, task: str, passes: inspect.Signature, follower: str, takes: inspect.Signature
 ) -> str | None:
-    """Describe the mismatch if the follower cannot take the task's arguments."""
     can_follow = _can_follow_failure if option == ON_FAILURE else _can_follow_settlement
     if can_follow(passes, takes):
         return None
@@ -62,7 +57,7 @@ def signature_warning(
 
 
 def _failure_details(original: inspect.Signature, follower: inspect.Signature) -> list[str]:
-    """Return the names of the details that `follower` takes. A parameter that both have keeps its argument."""
+    """A parameter that both functions have keeps its argument."""
     return [name for name in _FAILURE_DETAILS if name in follower.parameters and name not in original.parameters]
 
 
@@ -100,7 +95,7 @@ def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> boo
     parameters = list(original.parameters.values())
     if _has_variadic(parameters):
         return True  # The arguments are unknown.
-    accepted_counts = set()  # of arguments, in the calls that `other` accepts
+    accepted_counts = set()
     for positional, keywords in _possible_calls(parameters):
         if _binds(other.bind, positional, keywords):
             accepted_counts.add(positional + len(keywords))
@@ -109,7 +104,6 @@ def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> boo
 
 
 def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
-    """The signature of a task's function as its callers see it."""
     signature = signatures.signature_of(function)
     return signature.replace(parameters=list(signature.parameters.values())[1:]) if takes_context else signature
 

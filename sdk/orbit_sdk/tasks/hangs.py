@@ -1,7 +1,7 @@
 """Logs an error, with a stack, for a task that keeps running after its timeout.
 
-Such an attempt raises nothing, so its middleware cannot report it. The record is logged in a copy of the attempt's
-context variables, where an error tracker finds the scope that middleware has set up.
+Such an attempt raises nothing for its middleware to report. So the record is logged in a copy of its context variables,
+where an error tracker finds the scope that middleware has set up.
 """
 
 import asyncio
@@ -28,8 +28,6 @@ _POLL_SECONDS = 0.2
 
 @dataclass
 class _Watched:
-    """An attempt with a timeout."""
-
     variables: contextvars.Context
     thread_id: int
     coroutine: tuple[int, asyncio.Task[Any]] | None = None  # its loop's thread, and its asyncio task
@@ -38,7 +36,7 @@ class _Watched:
 
 @dataclass
 class _Watchdog:
-    """One thread for all attempts of a process. It runs only while there are attempts to watch."""
+    """One thread for all attempts of a process, which runs only while there are any."""
 
     attempts: dict[Context, _Watched] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -69,7 +67,6 @@ class _Watchdog:
                     self._check(ctx, watched)
 
     def _check(self, ctx: Context, watched: _Watched) -> None:
-        """Report an attempt once, REPORT_AFTER_SECONDS after its timeout was first seen, unless it has just ended."""
         now = time.monotonic()
         if watched.timed_out_at is None:
             if ctx.cancel_reason == "ATTEMPT_TIMEOUT":
@@ -85,7 +82,6 @@ if hasattr(os, "register_at_fork"):
 
 @contextmanager
 def reporting_a_hang(ctx: Context) -> Iterator[None]:
-    """Log an error if the block is still running REPORT_AFTER_SECONDS after the attempt has timed out."""
     if ctx.task.attempt_timeout_ms is None:
         yield
         return
@@ -98,7 +94,7 @@ def reporting_a_hang(ctx: Context) -> Iterator[None]:
 
 
 def follow_coroutine(ctx: Context) -> None:
-    """Remember the calling coroutine, if any, so that the report of a hang shows its stack and not the thread's."""
+    """Make the report of a hang show the calling coroutine's stack instead of the thread's."""
     watched = _watchdog.attempts.get(ctx)
     if watched is not None and is_in_event_loop() and (task := asyncio.current_task()):
         watched.coroutine = (threading.get_ident(), task)
@@ -115,7 +111,6 @@ def _report(ctx: Context, frames: list[FrameType]) -> None:
 
 
 def _frames_of(watched: _Watched) -> list[FrameType]:
-    """Where the attempt is now, outermost frame first."""
     if watched.coroutine is None:
         return _frames_of_thread(watched.thread_id)
     thread_id, task = watched.coroutine

@@ -16,7 +16,7 @@ Arguments = tuple[Sequence[object], Mapping[str, object]]
 
 
 class KeyedCall(NamedTuple):
-    """A call of a task. `ignored` names the keyword arguments that are no part of its keys."""
+    """`ignored` names the keyword arguments that are no part of the call's keys."""
 
     parameters: Parameters
     args: Sequence[object]
@@ -24,19 +24,16 @@ class KeyedCall(NamedTuple):
     ignored: Collection[str]
 
     def digest(self) -> str:
-        """The key of `unique=True`. Raises InvalidRequest."""
+        """Return the key of `unique=True`."""
         return key_of_arguments(self.parameters, self.args, self.kwargs, self.ignored)
 
     def key(self, option: str | Callable[..., str] | None, name: str, check: Check = checked_name) -> str | None:
-        """Return the key that the option `name` gives: its string, or its function's result. Raises ConfigError."""
         return self.result_of(option, name, check) if callable(option) else option
 
     def result_of(self, function: Callable[..., str], name: str, check: Check = checked_name) -> str:
-        """Like `value_of`, but check the result."""
         return check(self.value_of(function, name), f"the result of the {name} function")
 
     def value_of(self, function: Callable[..., object], name: str) -> object:
-        """Call the function of the option `name` with the call's arguments. Raises ConfigError."""
         try:
             return self._apply(function)
         except TypeError as error:
@@ -55,10 +52,7 @@ class KeyedCall(NamedTuple):
         return None
 
     def _apply(self, function: Callable[..., object]) -> object:
-        """Call a key function with the task's arguments, moved between positions and names if it needs that.
-
-        Most calls fit as they are, so the function's signature is read only after a failure.
-        """
+        """Call a key function. Most calls fit as they are, so its signature is read only after a failure."""
         args, kwargs = self._as_passed
         try:
             return function(*args, **kwargs)

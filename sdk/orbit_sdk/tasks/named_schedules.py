@@ -1,7 +1,4 @@
-"""Builds the plans of schedules with arguments, and lets a task set and delete them at run time.
-
-Such a plan is named `<task name>:<schedule name>`. Older plans may still exist under the task's aliases.
-"""
+"""Builds the plans of named schedules, which are called `<task name>:<schedule name>`, and changes them at run time."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
@@ -27,8 +24,6 @@ from orbit_sdk.tasks.submission_rules import check_submission
 
 
 class Schedulable:
-    """The methods that Django tasks and App tasks have for their schedules."""
-
     __slots__ = ()
 
     def set_schedule(
@@ -76,10 +71,7 @@ class Schedulable:
 def named_plan(
     schedule: Schedule, submission: SubmitTask, options: TaskOptions, task_names: Sequence[str], timezone: str
 ) -> TaskPlan:
-    """Build the plan of one of a task's named schedules. Raises ConfigError or InvalidRequest.
-
-    `task_names` has the task's current name first, and then its aliases. `timezone` is the default.
-    """
+    """`task_names` has the task's current name, and then its aliases. `timezone` is the default."""
     options.check_for_schedule(schedule)
     if submission.available_at is not None:
         raise ConfigError("a schedule cannot have run_after, because it sets the start time itself")
@@ -95,22 +87,19 @@ def named_plan(
 
 
 class ScheduleChange(NamedTuple):
-    """The requests for one call of `set_schedule` or `delete_schedule`, which may wait in an outbox.
-
-    Sending them sets the plan `name` if there is a `task`, and then deletes the plans in `deleted`.
-    """
+    """One call of `set_schedule` or `delete_schedule`, which may wait in an outbox."""
 
     name: str
     deleted: list[str]
-    times: dict[str, Any]  # when it fires: an interval, or a cron expression and a time zone
+    times: dict[str, Any]  # an interval, or a cron expression and a time zone
     task: SubmitTask | None
     own_options: list[str] | None = None  # the members of `task` that its call has chosen, which deploys do not change
 
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task, self.own_options)
-        # If the task "old" was renamed to "new", its plan "old:daily" may have moved to "new:daily". `renamed=True`
-        # makes the server follow that move. A deletion wants that. After a set, it would delete the plan just set.
+        # With `renamed`, the server follows a plan that has moved with its renamed task. After a set, that would delete
+        # the plan just set.
         is_deletion = self.task is None
         for name in self.deleted:
             client.call(post("/v1/plans:delete", {"name": name, "renamed": is_deletion}, any_object))
@@ -119,10 +108,7 @@ class ScheduleChange(NamedTuple):
 def schedule_change(
     task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None, overridden: Collection[str] = ()
 ) -> ScheduleChange:
-    """The change that stores `plan` as the schedule `name`, or deletes it for None. Raises ConfigError.
-
-    `overridden` names the options that the call has set, instead of the task's definition.
-    """
+    """A `plan` of None deletes the schedule. `overridden` names the options that the call has set itself."""
     if any(declared.name == name for declared in options.named_schedules):
         raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)
@@ -134,7 +120,6 @@ def schedule_change(
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
-    """Return the current name of a schedule's plan, and then its former names."""
     current, *former = dict.fromkeys(f"{task_name}:{name}" for task_name in task_names)
     checked_name(current, "the task's name together with the schedule's name")
     return [current, *(plan_name for plan_name in former if len(plan_name) <= NAME_LENGTH_MAX)]

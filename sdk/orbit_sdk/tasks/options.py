@@ -1,8 +1,4 @@
-"""Validates and merges the options of Django tasks and App tasks, and applies them to a submission.
-
-`_CHECKS` validates each value on its own, and `check_for` their combination when a task is defined. `over` merges a
-call's options with the task's, and `apply` writes the result into the submission.
-"""
+"""Validates and merges the options of Django tasks and App tasks, and applies them to a submission."""
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -42,15 +38,11 @@ HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
 
 
 class NamedTask(Protocol):
-    """A Django task or an App task."""
-
     @property
     def name(self) -> str: ...
 
 
 class CallOptions(TypedDict, total=False):
-    """The options that one call can set."""
-
     retry: RetryPolicy | int | None
     timeout: Duration | None
     expires_in: Duration | None
@@ -66,8 +58,6 @@ class CallOptions(TypedDict, total=False):
 
 
 class DefinitionOptions(CallOptions, total=False):
-    """The options that a task's decorator can set."""
-
     retry_on: type[BaseException] | Collection[type[BaseException]] | None
     process: bool | None
     steps: bool | None
@@ -85,10 +75,7 @@ class DefinitionOptions(CallOptions, total=False):
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
-    """The options of a task or of one call. None means that an option is not set.
-
-    Values are given in the forms of `DefinitionOptions`, and stored in the forms below. Raises ConfigError.
-    """
+    """The options of a task or of one call. None means that an option is not set."""
 
     retry: RetryPolicy | None = None
     retry_on: tuple[type[BaseException], ...] | None = None
@@ -122,13 +109,12 @@ class TaskOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Build options from a user's keywords. Raises UnknownOption, which also lists `other_names` as valid."""
+        """Build options from a user's keywords. An error also lists `other_names` as valid."""
         refuse_unknown(given, [*other_names, *NAMES])
         return cls(**given)
 
     @classmethod
     def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Like `of`, for one call."""
         for name in given:
             if name in NAMES and name not in CALL_NAMES:
                 raise ConfigError(
@@ -148,7 +134,6 @@ class TaskOptions:
         return self._with(dict.fromkeys(names))
 
     def with_tags(self, added: TagSources | None) -> TaskOptions:
-        """Return these options with more tags. A call adds its tags to those of its task. Raises ConfigError."""
         return self._with({"tags": checked_sources((*(self.tags or ()), *added), "tags")}) if added else self
 
     def _with(self, checked_values: Mapping[str, Any]) -> TaskOptions:
@@ -161,7 +146,7 @@ class TaskOptions:
 
     @property
     def retry_policy(self) -> RetryPolicy | None:
-        """The policy to submit. `steps` and `atomic` imply retries, because such a task must be safe to repeat."""
+        """`steps` and `atomic` imply retries, because such a task must be safe to repeat."""
         if self.retry:
             return self.retry
         return RetryPolicy.safe() if self.steps or self.atomic else None
@@ -188,11 +173,9 @@ class TaskOptions:
 
     @property
     def named_schedules(self) -> tuple[Schedule, ...]:
-        """The `Schedule` objects in `schedule`. A bare cron expression or interval has no name."""
         return self.schedule if isinstance(self.schedule, tuple) else ()
 
     def check_for_schedule(self, schedule: Schedule) -> None:
-        """Raise ConfigError for an option that the runs of `schedule` cannot have."""
         if self.key is not None:
             problem = "key, because each run has its own"
         elif self.debounce is not None:
@@ -210,7 +193,6 @@ class TaskOptions:
             raise ConfigError("unique cannot be combined with debounce: one keeps the first call, the other the last")
 
     def _check_outcome_options(self, function: Callable[..., Any], *, takes_context: bool) -> None:
-        """Check the options that decide the outcome of an interrupted attempt."""
         if self.atomic and self.steps:
             raise ConfigError("atomic cannot be combined with steps: pass atomic=True to each step that needs it")
         if self.atomic and inspect.iscoroutinefunction(function):
@@ -224,7 +206,7 @@ class TaskOptions:
             self.load_reconcile(function, takes_context=takes_context)
 
     def _refuse_unreachable_reconcile(self) -> None:
-        """Refuse a reconcile function that would never be called, because a safe task is retried after a crash."""
+        """A safe task is retried after a crash, so its reconcile function would never be called."""
         if self.reconcile is None:
             return
         policy = self.retry_policy
@@ -236,7 +218,6 @@ class TaskOptions:
             )
 
     def load_reconcile(self, function: Callable[..., Any], *, takes_context: bool) -> Callable[..., object] | None:
-        """The reconcile function for the task's `function`, if it has one. Raises ConfigError."""
         if self.reconcile is None:
             return None
         try:
@@ -259,10 +240,7 @@ class TaskOptions:
         kwargs: Mapping[str, Any],
         parameters: Parameters = NO_PARAMETERS,
     ) -> SubmitTask:
-        """Return `submission` with the options that Orbit enforces. Raises ConfigError or InvalidRequest.
-
-        Keys need the task's `parameters` to match positional and named arguments.
-        """
+        """Return `submission` with the options that Orbit enforces."""
         # `check_for` has made these two checks, but a call can set `debounce`, `unique`, `sequence_key` and `retry`.
         self._check_debounce()
         self._refuse_unreachable_reconcile()
@@ -289,11 +267,10 @@ class TaskOptions:
     def key_for(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters = NO_PARAMETERS
     ) -> str | None:
-        """The idempotency key of a call with these arguments, if the task has one. Raises ConfigError."""
+        """Return the call's idempotency key, if the task has one."""
         return self._call(args, kwargs, parameters).key(self.key, "key", _idempotency_key)
 
     def tags_for(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> tuple[str, ...]:
-        """The tags of a call with these arguments. Raises ConfigError."""
         return tags_of(self.tags, self._call(args, kwargs, parameters)) if self.tags else ()
 
     def _debounce_for(self, call: KeyedCall) -> Debounce | None:
@@ -309,11 +286,7 @@ class TaskOptions:
         return self.unique or None
 
     def _hashed_if_sensitive(self, key: str) -> str:
-        """Hash a key that was derived from a sensitive task's arguments.
-
-        Only debounce keys and unique keys are hashed, because only the calls of one task share them. Resource, fairness
-        and sequence keys stay readable, because other tasks and operators must be able to name them.
-        """
+        """Only debounce keys and unique keys are hashed. Other tasks and operators must be able to name the others."""
         return f"key:{reference_of(key)}" if self.sensitive else key
 
     def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> KeyedCall:
@@ -321,17 +294,14 @@ class TaskOptions:
 
     @property
     def depends_on_arguments(self) -> bool:
-        """Whether `apply` derives a key or a tag from the arguments. If not, calls can share its result."""
         return self.unique is True or bool(self.key_functions)
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
-        """Name the options whose key function needs arguments, for Django's system check of scheduled tasks."""
         call = self._call(args=(), kwargs={}, parameters=parameters)
         return [name for name, function in self.key_functions if call.arguments_for(function) is None]
 
     @property
     def key_functions(self) -> list[tuple[str, Callable[..., object]]]:
-        """The functions that `apply` calls with the task's arguments, each with the name of its option."""
         debounce_key = None if self.debounce is None else self.debounce.key
         keys = {name: getattr(self, name) for name in (*KEY_OPTIONS, "unique")} | {"debounce.key": debounce_key}
         tags = [("tags", source) for source in self.tags or () if callable(source)]
@@ -345,10 +315,7 @@ class TaskOptions:
         return (submission.delay_ms or 0) * _MILLISECOND
 
     def _check_expiry(self, wait: timedelta) -> None:
-        """Raise ConfigError if the task would expire during the `wait` for its start time.
-
-        Orbit would refuse such a task, but a caller who uses the outbox would not receive that error.
-        """
+        """Orbit would refuse a task that expires before its start, but an outbox's caller would not get that error."""
         if self.expires_in is not None and self.expires_in <= wait:
             raise ConfigError(
                 f"expires_in ({self.expires_in.total_seconds():g} seconds) includes the wait for the task's start "
@@ -357,10 +324,7 @@ class TaskOptions:
 
 
 def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
-    """Return the options that a call's keywords turn off, for `TaskOptions.without`.
-
-    None normally keeps the task's value, but an explicit `debounce=None` lets one call skip the debounce.
-    """
+    """Return the options that a call turns off. None keeps the task's value, except in `debounce=None`."""
     return ("debounce",) if "debounce" in given and given["debounce"] is None else ()
 
 
@@ -434,7 +398,6 @@ def _boolean(value: object, name: str) -> bool:
 
 
 def _is_task(value: object) -> bool:
-    """Whether the value is a Django task, an App task or a Celery task."""
     return hasattr(value, "enqueue") or hasattr(value, "apply_async")
 
 
@@ -475,12 +438,12 @@ NAMES = tuple(member.name for member in fields(TaskOptions))
 CALL_NAMES = tuple(CallOptions.__annotations__)
 # Each of these is a string, or a function of the task's arguments that returns one.
 KEY_OPTIONS = ("resource_key", "fairness_key", "sequence_key")
-KEY_MEMBERS = (*KEY_OPTIONS, "unique_key")  # the members of a submission that are keys, and so get a tenant's prefix
+KEY_MEMBERS = (*KEY_OPTIONS, "unique_key")  # These get a tenant's prefix.
 _RENAMED = {"timeout": "attempt_timeout_ms", "expires_in": "expires_in_ms", "unique": "unique_key"}
-# The member of a submission that each option of a call sets. The idempotency key is sent beside the submission.
+# The idempotency key is sent beside the submission.
 MEMBER_BY_OPTION = {name: _RENAMED.get(name, name) for name in CALL_NAMES if name != "key"}
 
-# The check of each option takes its value and name. It returns the form to store, or raises ConfigError.
+# Each check takes the option's value and name, and returns the form to store.
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "retry": checked_retry,
     "retry_on": _exception_classes,

@@ -1,13 +1,7 @@
 """Matches the arguments of a call to a task's parameters as its callers see them, through its decorators.
 
-Keys such as that of `unique=True` need this, because `send(1)` and `send(user_id=1)` are the same call. The function's
-signature is not enough:
-
-    @with_session                # Its wrapper calls `function(session, *args, **kwargs)`.
-    def send(session, user_id): ...
-
-Here the 1 of `send(1)` is `user_id`. `parameters_of` therefore goes through the decorators from the outside in, and
-`wrappers.py` reads how each one calls the next function.
+Keys need this, because `send(1)` and `send(user_id=1)` are the same call, even if a decorator supplies `session` to
+`def send(session, user_id)`.
 """
 
 import inspect
@@ -30,7 +24,7 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class _RequiredFit(NamedTuple):
-    """A signature that a call must fit, once the context and the arguments that decorators supply are added to it."""
+    """A signature that a call must fit, once the context and the decorators' arguments are added."""
 
     signature: Signature
     leading: int  # the number of positional arguments that are put in front of the caller's
@@ -45,12 +39,10 @@ class Parameters:
     keywords: frozenset[str] = frozenset()
     defaults: Mapping[str, object] = field(default_factory=dict)
     var_positional: str = "*"  # the name of `*args`; the default cannot clash with a parameter's name
-    var_keyword: str = "**"  # likewise for `**kwargs`
-    # The parameters that may not receive the argument in their position, because a decorator or middleware may insert
-    # arguments before it. `defaults_for` has an example.
+    var_keyword: str = "**"
+    # The parameters before which a decorator or middleware may insert arguments.
     presumed_positions: frozenset[str] = frozenset()
-    # The members of `presumed_positions` whose default cannot be meant for a later parameter. With
-    # `def sync(full=False, pages=10)`, an argument False in the position of `full` is certainly meant for `full`.
+    # Those among them whose default cannot be meant for a later parameter, as `full` in `(full=False, pages=10)`.
     distinct_defaults: frozenset[str] = frozenset()
     required: tuple[_RequiredFit, ...] = ()  # what `check` tests; if it is empty, no call is refused
     differ_from_signature: bool = False  # The signature that `inspect` reports does not describe the calls.
@@ -69,10 +61,7 @@ class Parameters:
             signature.bind(*[None] * leading, *args, **dict.fromkeys(sorted(passed)))
 
     def by_name(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
-        """Return the arguments by the name of their parameter.
-
-        Those that fit none, such as a keyword for middleware, are kept under the names of `*args` and `**kwargs`.
-        """
+        """Arguments that fit no parameter are kept under the names of `*args` and `**kwargs`."""
         named = dict(zip(self.positional, args, strict=False))
         others = {name: value for name, value in kwargs.items() if name in named or name not in self.keywords}
         named |= {name: value for name, value in kwargs.items() if name not in others}
@@ -90,11 +79,7 @@ class Parameters:
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
     def behind_middleware(self) -> Parameters:
-        """Return these parameters for a task that has middleware.
-
-        Middleware may insert arguments, which moves the caller's to later parameters. So the position of an optional
-        parameter is only presumed if a later one has a different default.
-        """
+        """Middleware may insert arguments, so an optional position is only presumed if a later default differs."""
         optional = [name for name in self.positional if name in self.defaults]
         presumed = set()
         ambiguous = set()  # Their default could also be a value for a later parameter.
@@ -114,11 +99,7 @@ class Parameters:
     def spellings(
         self, args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Iterator[tuple[Sequence[object], Mapping[str, object]]]:
-        """Yield the equivalent ways to write a call, as `(args, kwargs)`, so that one can fit a key function.
-
-        For `def send(user, urgent=False)`, the call `send(1)` gives `(user=1)`, `(1)`, `(user=1, urgent=False)`, `(1,
-        urgent=False)` and `(1, False)`.
-        """
+        """Yield the equivalent ways to write a call, by position or name and with or without defaults."""
         given = dict(zip(self.positional, args, strict=False))
         has_unnamed_argument = len(given) < len(args)
         if has_unnamed_argument or given.keys() & kwargs.keys():  # Such a call cannot be written by name alone.
@@ -140,7 +121,6 @@ NO_PARAMETERS = Parameters()
 
 
 def parameters_of(function: Callable[..., Any], *, takes_context: bool) -> Parameters:
-    """Return the parameters that the callers of a task's function pass. For a plain function, they are cached."""
     read = _read_cached if inspect.isfunction(function) else _read  # Another callable may not be hashable.
     return read(function, takes_context)
 
@@ -153,7 +133,6 @@ def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> Non
 
 
 def _could_be_meant_for(value: object, default: object) -> bool:
-    """Whether `value` could be meant for a parameter with this default. It checks only flags, numbers and text."""
     value_kind, default_kind = _KINDS.get(type(value)), _KINDS.get(type(default))
     if value_kind is None or default_kind is None or value_kind == default_kind:
         return True
@@ -169,12 +148,10 @@ _read_cached = lru_cache(HELLO_HANDLERS_MAX)(_read)
 
 
 def _through_decorators(function: Callable[..., Any], levels_left: int) -> Parameters:
-    """Return the parameters of `function`, and of the functions to which it passes `*args` and `**kwargs`."""
     has_wraps = hasattr(function, "__wrapped__")
     has_explicit_signature = hasattr(function, "__signature__")
     if type(function) is not FunctionType or has_explicit_signature:
-        # The source of such a callable is not read, so no call is refused. If it wraps a function, and does not state
-        # its own signature, it may move the arguments.
+        # Its source is not read, so no call is refused. A wrapper without a stated signature may move arguments.
         declared = _declared(signature_of(function))
         presumed = declared.positional if has_wraps and not has_explicit_signature else ()
         return replace(declared, required=(), presumed_positions=frozenset(presumed))
@@ -190,9 +167,7 @@ def _through_decorators(function: Callable[..., Any], levels_left: int) -> Param
     combined = _combined(own, _passed_on(forwarding, inner))
     if has_wraps:
         return combined
-    # Without `functools.wraps`, the function may be a task that happens to call another, and not a decorator. So it
-    # counts as a wrapper only if it does nothing else with its arguments, and even then only its own signature can
-    # refuse a call.
+    # Without `functools.wraps`, this may be a task that happens to call another, and not a decorator.
     return replace(combined, required=own.required) if forwarding.only_forwards else own
 
 
@@ -210,7 +185,6 @@ def _declared(signature: Signature) -> Parameters:
 
 
 def _after_supplying(leading: int, keywords: frozenset[str], inner: Parameters) -> Parameters:
-    """Return what is left of `inner` for the caller once `leading` positions and these keywords are supplied."""
     supplied = inner.positional[:leading]
     return replace(
         inner,
@@ -242,7 +216,7 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
     return replace(
         reached,
         defaults={name: value for name, value in reached.defaults.items() if name not in wrapper_may_set},
-        # The wrapped function's signature may refuse a call only if it is certain what the wrapper passes to it.
+        # A signature may refuse a call only if it is certain what the wrapper passes.
         required=reached.required if has_one_known_call else (),
         differ_from_signature=reached.differ_from_signature
         or bool(wrapper_may_set)
@@ -251,7 +225,6 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
 
 
 def _combined(own: Parameters, inner: Parameters) -> Parameters:
-    """Return a wrapper's `own` named parameters, followed by the `inner` ones that its `*args` and `**kwargs` reach."""
     own_names = {*own.positional, *own.keywords}
     # `by_name` could not tell the wrapper's parameter from the inner `*args` or `**kwargs` of the same name.
     if own_names & {inner.var_positional, inner.var_keyword}:

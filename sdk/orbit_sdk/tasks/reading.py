@@ -19,17 +19,16 @@ _ID_LEAD = timedelta(seconds=2)
 
 
 class TaskReader:
-    """Reads through the HTTP API. A method for one task takes its ID or its reference, and raises NotFound."""
+    """Reads through the HTTP API. A `task_id` may also be a reference."""
 
     def __init__(self, client: OrbitClient) -> None:
         self.client = client
 
     def task(self, task_id: str) -> Task:
-        """The task with its progress. A subclass may leave out `waiting`, the reason why it has not started."""
+        """A subclass may leave out `waiting`, the reason why the task has not started."""
         return self.client.get_task(task_id)
 
     def task_with_wait_reason(self, task_id: str) -> Task:
-        """Like `task`, but always with `waiting`."""
         return self.client.get_task(task_id)
 
     def attempts(self, task_id: str) -> list[Attempt]:
@@ -44,7 +43,6 @@ class TaskReader:
         return self.client.wait_task(task_id, timeout=timeout)
 
     def with_tag(self, search: TagSearch) -> list[FoundTask]:
-        """The newest tasks that match, with their progress and attempts."""
         return list(islice(self._matching(search), search.limit))
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None]:
@@ -61,7 +59,7 @@ class TaskReader:
         )
 
     def _matching(self, search: TagSearch) -> Iterator[FoundTask]:
-        """Yield the matching tasks, newest first. A request can filter by only one handler, so lists are merged."""
+        """A request can filter by only one handler, so lists are merged, newest first."""
         ids_by_handler = [self._matching_ids(search, handler) for handler in search.handlers]
         task_ids = heapq.merge(*ids_by_handler, reverse=True) if ids_by_handler else self._matching_ids(search, None)
         for task_id in task_ids:
@@ -72,10 +70,7 @@ class TaskReader:
                     yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
 
     def _matching_ids(self, search: TagSearch, handler: str | None) -> Iterator[str]:
-        """Yield the IDs of the matching tasks of one handler, or of any, newest first.
-
-        The API filters only by time. So if `search.before` is a task, this asks for slightly more and compares the IDs.
-        """
+        """The API filters only by time, so to stop before a task this asks for slightly more and compares the IDs."""
         before = search.before
         until = before.created_at + _ID_LEAD if isinstance(before, Task) else before
         tasks = self.client.list_tasks(tag=search.tag, handler=handler, states=search.states, created_to=until)
@@ -83,7 +78,6 @@ class TaskReader:
 
 
 def with_shared_tasks(parent_ids: dict[str, str | None], shared_ids: Iterable[str]) -> dict[str, str | None]:
-    """Add the tasks that calls with a tag share to those that have the tag, for `cancelable_with_tag`."""
     untagged = dict.fromkeys(task_id for task_id in shared_ids if task_id not in parent_ids)
     their_children = dict.fromkeys(task_id for task_id, parent_id in parent_ids.items() if parent_id in untagged)
     return parent_ids | untagged | their_children

@@ -1,10 +1,7 @@
 """Recognizes a call that is repeated with its idempotency key, although its submission has changed.
 
-Orbit reports a conflict unless both submissions are equal. The caller should get the earlier task instead if nothing
-that it chose differs:
-
-- One call has several *forms*. For example, an earlier release may have encoded it differently.
-- A deploy may have changed the task's *definition*: its name, or an option such as its queue.
+The caller gets the earlier task if nothing that it chose differs. An earlier release may have encoded the call in
+another *form*, or a deploy may have changed the task's definition.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -18,25 +15,19 @@ from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.shared.call_digests import OPTIONS, is_call
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION
 
-# The name under which a call's digest has each option. It has both options of a sequence as one.
+# A call's digest has both options of a sequence as one.
 _MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "sequence_key"}
 
 
 class Definition(NamedTuple):
-    """What is needed to tell a change of a task's definition from a different call.
-
-    `overridden` names the options that the call has set itself. `other_forms` takes a key and a submission.
-    """
+    """`overridden` names the options that the call has set itself. `other_forms` takes a key and a submission."""
 
     aliases: Sequence[str] = ()
     overridden: Collection[str] = ()
     other_forms: Callable[[str, SubmitTask], Sequence[SubmitTask]] = lambda key, task: ()
 
     def explains(self, different: Iterable[str]) -> bool:
-        """Whether a changed definition can explain a difference in each of these members of a submission.
-
-        It explains a new timeout, for example, unless the call has set `timeout` itself.
-        """
+        """Whether a changed definition can explain a difference in each of these members of a submission."""
         set_by_call = {_MEMBERS.get(name, name) for name in self.overridden}
         set_by_definition = set(OPTIONS) - set_by_call
         return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
@@ -45,10 +36,9 @@ class Definition(NamedTuple):
 def find_earlier_call(
     client: OrbitClient, key: str, task: SubmitTask, definition: Definition, *, deadline: float
 ) -> Accepted | None:
-    """After a conflict, return the task that has `key` if it is the same call, and otherwise None.
+    """After a conflict, return the task that has `key` if it is the same call.
 
-    It submits the call again in each form and under each of the task's names. The key is taken, so that creates no
-    task. Raises OrbitError if Orbit gives no certain answer within `deadline` seconds.
+    The key is taken, so submitting the call in each form and under each name creates no task.
     """
     candidates = list(definition.other_forms(key, task))
     if isinstance(task.payload, dict) and is_call(task.payload):
@@ -65,7 +55,6 @@ def find_earlier_call(
 
 
 def _redefined_task(conflict: IdempotencyConflict, definition: Definition) -> Accepted | None:
-    """Return the earlier task if a changed definition explains the conflict."""
     # Orbit lists the options that differ only if the rest of the call, such as name and arguments, is the same.
     different = conflict.detail("different_options")
     if different is None or not definition.explains(different):

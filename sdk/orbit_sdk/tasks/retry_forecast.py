@@ -1,4 +1,4 @@
-"""Tells whether Orbit will retry a failed attempt, before the worker reports it. See docs/reference/task-states.md."""
+"""Tells whether Orbit will retry a failed attempt, before the worker reports it."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -12,10 +12,9 @@ from orbit_sdk.worker.outcomes import Report
 
 
 def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False) -> bool:
-    """Whether another attempt follows a retryable `report`. Raises OrbitError.
+    """Whether another attempt follows a retryable `report`.
 
-    This asks Orbit for the task, because waits, replays and operators change its limits, and a cancel may not have
-    reached the worker yet. With `has_reconcile`, a failure in the mode SAFE makes the task UNKNOWN instead of retrying.
+    This asks Orbit, because waits, replays and operators change a task's limits, and a cancel may be on its way.
     """
     state = AttemptState(ctx)
     task = state.publisher.client.get_task(ctx.task.task_id)
@@ -35,7 +34,7 @@ def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False
 
 
 def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
-    """Compute the delay that Orbit will choose before the next attempt. Attempts that waited are not failures."""
+    """Compute the delay that Orbit will choose."""
     attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
     retry = task.retry

@@ -1,8 +1,7 @@
 """Computes the options that the schedules of `set_schedule` have in the current code.
 
-Orbit stores such a schedule with its task's options. After a deploy, it hands the schedules to the newest worker, which
-builds each one's submission again from the stored arguments. Orbit then keeps only the options that the call has
-chosen with `using()`, its *own* options.
+After a deploy, Orbit has the newest worker build each schedule's submission again from its stored arguments. Only the
+options that the call has chosen with `using()` stay as they were.
 """
 
 import hashlib
@@ -16,7 +15,6 @@ from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 
 _log = logging.getLogger("orbit_sdk.schedules")
-# The options that a schedule's runs take from their task, each with the member of a submission that it sets.
 SCHEDULE_MEMBERS = {
     **{name: member for name, member in MEMBER_BY_OPTION.items() if name not in ("debounce", "sensitive")},
     "priority": "priority",
@@ -24,8 +22,6 @@ SCHEDULE_MEMBERS = {
 
 
 class DeclaredTask(NamedTuple):
-    """A task as the current code has it."""
-
     handler: str
     version: str
     queue: str
@@ -51,7 +47,6 @@ def _described(value: object) -> str:
 
 
 def refreshes(plans: Sequence[OutdatedPlan], tasks: Iterable[DeclaredTask]) -> list[dict[str, Any]]:
-    """Return each plan's current options, as the next sync sends them. A plan whose options fail gets none."""
     task_by_name = {(task.handler, task.version): task for task in tasks}
     documents = []
     with fresh_connections():  # A key function may make queries.

@@ -1,7 +1,6 @@
 """Keeps Orbit's plans equal to the schedules that a program declares in code.
 
-Each worker's `ScheduleSync` periodically sends the program's whole set of schedules. During a deploy, workers send
-different sets, and Orbit keeps the newest one *in effect*.
+Each worker periodically sends the whole set. During a deploy the sets differ, and the newest one is *in effect*.
 """
 
 import logging
@@ -36,14 +35,12 @@ SYNC_SECONDS = 15.0  # Orbit counts a worker as gone after 60 seconds.
 # The pause after a failure, or while another worker's newer set is in effect.
 RETRY_SECONDS = 3.0
 REQUEST_SECONDS = 10.0
-LAST_REQUEST_SECONDS = 2.0  # the timeout of the request with which a stopping worker withdraws its set
+LAST_REQUEST_SECONDS = 2.0
 _PERMISSION = "plans:manage"
 
 
 @dataclass(frozen=True)
 class TaskPlan:
-    """One scheduled task. `when` is a cron expression, read in `timezone`, or an interval."""
-
     name: str
     when: str | timedelta
     timezone: str
@@ -52,7 +49,6 @@ class TaskPlan:
 
     @property
     def times(self) -> dict[str, Any]:
-        """The arguments of `plan_definition` that say when the task runs."""
         if isinstance(self.when, timedelta):
             return {"interval_ms": round(self.when.total_seconds() * 1000)}
         return {"cron": self.when, "timezone": self.timezone}
@@ -63,16 +59,13 @@ class TaskPlan:
         return replace(self.task, debounce=None, sensitive=False)
 
     def definition(self, client: OrbitClient) -> dict[str, Any]:
-        """The definition of its plan.
-
-        Runs may overlap. With `overlap="SKIP"`, one task with an unknown outcome would stop the schedule indefinitely.
-        """
+        """Runs may overlap. With `overlap="SKIP"`, one task with an unknown outcome would stop the schedule."""
         return client.plan_definition(self.run, **self.times)
 
 
 @contextmanager
 def task_name_in_errors(name: str) -> Iterator[None]:
-    """Put the task's name into an error in its options. One such error keeps all schedules from being synced."""
+    """One invalid option keeps all schedules from being synced, so the error must name its task."""
     try:
         yield
     except ConfigError as error:
@@ -80,10 +73,10 @@ def task_name_in_errors(name: str) -> Iterator[None]:
 
 
 class ScheduleSync:
-    """Declares the schedules of the program `source` to Orbit for as long as a worker runs.
+    """Declares the schedules of the program `source` for as long as a worker runs.
 
-    `find` returns the program's schedules. A program without any also syncs, because its last one may just have been
-    deleted. `tasks` lists the program's tasks, so that schedules set at run time follow their changes.
+    A program without any also syncs, because its last one may just have been deleted. Schedules that were set at run
+    time follow the changes of `tasks`.
     """
 
     def __init__(
@@ -98,12 +91,10 @@ class ScheduleSync:
         self._find = find
         self._tasks = tasks
         self._outdated: Sequence[OutdatedPlan] = ()  # the plans whose options the next sync sends
-        # None until a call of `find` has succeeded.
         self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
 
     def run(self, stopping: threading.Event) -> None:
-        """Sync periodically until `stopping` is set. Failures are logged and retried."""
         worker_id = secrets.token_hex(16)
         has_synced = False
         self._credentials = self._credentials.read_again()  # The token may have been rotated since the program started.
@@ -152,7 +143,7 @@ class ScheduleSync:
             return self._send_with_tasks(send)
 
     def _send_with_tasks(self, send: Callable[..., PlanSync]) -> PlanSync:
-        """Send the schedules with the tasks. A list of tasks that is invalid or too large must not stop the sync."""
+        """A list of tasks that is invalid or too large must not stop the sync."""
         if not self._tasks:
             return send()
         outdated, self._outdated = self._outdated, ()
@@ -167,11 +158,7 @@ class ScheduleSync:
             return result
 
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
-        """If the error is due to a deleted queue, look up the schedules' queues again. Return whether any exists.
-
-        The client may have the deleted queue's ID from its credentials file. If the client is set to create missing
-        queues, looking the queue up creates it again.
-        """
+        """The credentials file may have a deleted queue's ID. Looking it up by name may create the queue again."""
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
@@ -180,7 +167,6 @@ class ScheduleSync:
         return bool(existing)
 
     def _withdraw(self, client: OrbitClient, worker_id: str) -> None:
-        """Tell Orbit that this worker is stopping, so that its set of schedules no longer counts."""
         client.timeout = LAST_REQUEST_SECONDS
         try:
             client.sync_plans(self._source, {}, worker_id=worker_id, stopping=True)
@@ -204,17 +190,13 @@ class ScheduleSync:
             _log.info("The schedules of %s are in sync.", self._source)
 
     def _report(self, level: int, problem: str) -> None:
-        """Log a problem once for as long as it lasts."""
         if problem != self._problem:
             _log.log(level, "The schedules of %s %s.", self._source, problem)
         self._problem = problem
 
 
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
-    """Return the tasks as the request lists them, one for each name.
-
-    The versions of a task share its name. If their queues differ, no queue is sent, and its schedules do not move.
-    """
+    """The versions of a task share one document. If their queues differ, its schedules do not move."""
     documents: dict[str, dict[str, Any]] = {}
     for task in tasks:
         document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})

@@ -1,8 +1,4 @@
-"""Applies Orbit's rules for a submission at the call, for callers who would not receive Orbit's refusal.
-
-For example, a call that is written to an outbox has returned before Orbit sees it. `find_policy` returns the
-namespace's scheduling policy, or None if that is unknown.
-"""
+"""Applies Orbit's rules for a submission at the call, for callers who would not receive Orbit's refusal."""
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -27,10 +23,7 @@ _KINDS: Mapping[type, tuple[type, str]] = {inspect.IntType: (int, "an integer"),
 
 
 def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] = lambda: None) -> None:
-    """Raise ConfigError, whose message starts with the field, if Orbit would always refuse `task`.
-
-    The remaining checks, including those of the payload, happen later, when the task is encoded.
-    """
+    """Raise ConfigError, whose message starts with the field. The payload is checked later, when it is encoded."""
     for name in ("queue", "handler", "handler_version", "payload_version"):  # They must not be None.
         checked_name(getattr(task, name), name)
     retry: object = task.retry
@@ -50,7 +43,6 @@ def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] 
 
 
 def check_request(task: SubmitTask, find_policy: Callable[[], Policy | None]) -> None:
-    """Like `check_submission`, for a task that the caller has built. Raises InvalidRequest."""
     try:
         check_submission(task, find_policy)
     except ConfigError as error:
@@ -59,7 +51,6 @@ def check_request(task: SubmitTask, find_policy: Callable[[], Policy | None]) ->
 
 
 def _check(declaration: type[Message], members: Mapping[str, Any], prefix: str = "") -> None:
-    """Raise ConfigError for the first member that breaks its declaration."""
     for name, kind, wanted in _scalar_members(declaration):
         value = members.get(name)
         if value is not None and (not isinstance(value, kind) or isinstance(value, bool)):
@@ -71,7 +62,6 @@ def _check(declaration: type[Message], members: Mapping[str, Any], prefix: str =
 
 @cache
 def _scalar_members(declaration: type[Message]) -> list[tuple[str, type, str]]:
-    """Return the name of each integer or string member, with its type and the words for that."""
     info = inspect.type_info(declaration)
     assert isinstance(info, inspect.StructType)
     kinds = ((field.name, _KINDS.get(type(unwrapped(field.type)[0]))) for field in info.fields)

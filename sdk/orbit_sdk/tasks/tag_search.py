@@ -11,18 +11,17 @@ CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskStat
 
 
 class TagSearch(NamedTuple):
-    """The filters of a search. An empty `handlers` or `states` does not restrict the search."""
+    """An empty `handlers` or `states` does not restrict the search."""
 
     tag: str
     limit: int
     handlers: Sequence[str] = ()
     states: Sequence[TaskState] = ()
-    # If set, only the tasks that were created before this task or time match.
     before: Task | datetime | None = None
 
 
 class FoundTask(NamedTuple):
     task: Task
     attempts: list[Attempt]
-    # The HTTP API does not show references, so this is None for a task that was read through it.
+    # The HTTP API does not show references.
     reference: str | None = None

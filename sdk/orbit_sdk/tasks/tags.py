@@ -1,7 +1,4 @@
-"""Validates the option `tags`, and derives the tags of a call from it.
-
-A *source* is one item of that option: a tag, or a function that computes tags from the call's arguments.
-"""
+"""Derives a call's tags from the *sources* in the option `tags`, each of which is a tag or a function."""
 
 from collections.abc import Callable, Collection, Iterable
 
@@ -22,15 +19,11 @@ class _Inherited(str):
 
 
 def inherited(tags: Iterable[str]) -> list[str]:
-    """Mark the tags that a follow-up task takes over from its cause, for `using(tags=...)`.
-
-    Those that exceed TAGS_MAX are dropped, instead of refusing the follow-up task.
-    """
+    """Mark the tags that a follow-up task takes over from its cause."""
     return [_Inherited(tag) for tag in tags]
 
 
 def checked_sources(value: object, name: str) -> TagSources:
-    """Return the option as a tuple of tags and functions. Raises ConfigError."""
     may_have_functions = callable(value) or isinstance(value, list | tuple)
     if not may_have_functions:
         return checked_tags(value, name)
@@ -41,7 +34,6 @@ def checked_sources(value: object, name: str) -> TagSources:
 
 
 def tags_of(sources: TagSources, call: KeyedCall) -> tuple[str, ...]:
-    """Return the call's tags, the inherited ones first. Raises ConfigError."""
     given: list[str] = []
     for source in sources:
         if callable(source):

@@ -16,7 +16,7 @@ from orbit_sdk.tasks.parameters import Parameters
 def key_of_arguments(
     parameters: Parameters, args: Sequence[object], kwargs: Mapping[str, object], ignored: Collection[str]
 ) -> str:
-    """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest."""
+    """Return a digest that is equal for calls that give each parameter the same JSON value."""
     original_by_name = parameters.by_name(args, kwargs)
     json_args = [_as_json(value) for value in args]
     json_kwargs = {name: _as_json(value) for name, value in kwargs.items()}
@@ -28,8 +28,7 @@ def key_of_arguments(
     defaults = parameters.defaults_for(json_args)
     with_default = json_by_name.keys() & defaults.keys()
     left_out = {name for name in with_default if _is_default(original_by_name[name], defaults[name])}
-    # An ignored argument that was passed by position is left out too, but only if its position is certain. If a
-    # decorator may insert arguments, the value could belong to a later parameter, which is not ignored.
+    # An ignored positional argument is left out only if no decorator can have moved it to a later parameter.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in json_by_name.items() if name not in left_out})
 
@@ -42,14 +41,13 @@ def _require_json(payload: dict[str, object]) -> None:
 
 
 def _as_json(value: object) -> object:
-    """Return the JSON form of a value such as a datetime, or the very same object if it needs no conversion."""
+    """Return the very same object if it needs no conversion."""
     form = stored(value, "payload")
     # The mark of a wrapped value is no part of the key.
     return value if form is value else unwrapped(form)
 
 
 def _is_default(value: object, default: object) -> bool:
-    """Whether an argument equals its parameter's default. They are compared as JSON if the argument is JSON."""
     if _as_json(value) is not value:
         return value == default
     try:

@@ -32,13 +32,13 @@ class Forwarding:
     """How a wrapper calls `target`. The defaults describe a wrapper whose source cannot be read."""
 
     target: Callable[..., Any]
-    # What each of the wrapper's calls of the target adds. It is empty if there is no such call, or if one is not plain.
+    # Empty if the wrapper has no call of the target, or one that is not plain.
     calls: frozenset[OwnArguments] = frozenset()
     # The wrapper assigns to `args`, or calls the target without `*args` in last place.
     rearranges_args: bool = False
     # The wrapper can set a keyword whose name is not in its source.
     changes_any_keyword: bool = False
-    # The strings and keyword names in the wrapper's source. It may read or change the keywords with these names.
+    # The wrapper may read or change the keywords with these names.
     mentions: frozenset[str] = frozenset()
     only_forwards: bool = False  # It uses `args` and `kwargs` for nothing but these calls.
     # The source is missing or may differ from the running code, so it must not be used to refuse a call.
@@ -46,11 +46,7 @@ class Forwarding:
 
 
 def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
-    """Return how `wrapper` calls the function that it wraps, or None if it wraps none.
-
-    `functools.wraps` names the wrapped function. Without it, the wrapper must make plain calls to exactly one variable
-    of its closure, and that function counts as the wrapped one.
-    """
+    """Without `functools.wraps`, the target is the one variable of the closure that gets plain calls, if any."""
     wrapped = getattr(wrapper, "__wrapped__", None)
     closure = _closure_of(wrapper)
     if not closure or not isinstance(wrapper, FunctionType):
@@ -81,7 +77,6 @@ def _closure_of(function: object) -> dict[str, object]:
 
 
 def _source_of(function: FunctionType) -> _Source | None:
-    """Parse the function's definition. Return None if it cannot be found in its file."""
     code = function.__code__
     try:
         # A nested function's source is indented, so it is parsed as the body of an `if`. `textwrap.dedent` would fail
@@ -98,11 +93,7 @@ def _source_of(function: FunctionType) -> _Source | None:
 
 
 def _may_have_changed(file: Path) -> bool:
-    """Whether the file, or a symbolic link on its path, has changed since this module was imported.
-
-    It compares ctimes, because a deploy can keep a file's modification time, or switch a link to a folder that already
-    exists.
-    """
+    """Compare ctimes, because a deploy can keep a file's modification time, or switch a link on its path."""
     try:
         statuses = [file.stat(), *(path.lstat() for path in (file, *file.parents) if path.is_symlink())]
     except OSError:
@@ -111,8 +102,6 @@ def _may_have_changed(file: Path) -> bool:
 
 
 class _Source:
-    """The syntax tree of a wrapper's body."""
-
     def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef, *, is_doubtful: bool) -> None:
         self._is_doubtful = is_doubtful
         self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
@@ -126,7 +115,6 @@ class _Source:
         return any(self.own_arguments(call) is not None for call in self.calls_of([name]))
 
     def forwarding(self, target: Callable[..., Any], calls: Sequence[ast.Call]) -> Forwarding:
-        """Describe how this body passes its arguments on to `target`, given all its `calls` of that function."""
         plain = [arguments for arguments in map(self.own_arguments, calls) if arguments is not None]
         are_plain = bool(calls) and len(plain) == len(calls)
         variables = [name for name in (self._args, self._kwargs) if name]
@@ -145,7 +133,6 @@ class _Source:
         )
 
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:
-        """Return what a plain call passes besides `*args` and `**kwargs`, or None for any other call."""
         unpacked = [_name(keyword.value) for keyword in call.keywords if keyword.arg is None]
         expected = [self._kwargs] if self._kwargs else []
         if not self._passes_args(call) or unpacked != expected:
@@ -154,7 +141,6 @@ class _Source:
         return OwnArguments(leading, frozenset(keyword.arg for keyword in call.keywords if keyword.arg))
 
     def _passes_args(self, call: ast.Call) -> bool:
-        """Whether the call unpacks only the wrapper's `*args`, in last place."""
         unpacked = [_name(argument.value) for argument in call.args if isinstance(argument, ast.Starred)]
         if not self._args:
             return not unpacked

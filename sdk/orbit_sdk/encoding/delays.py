@@ -1,4 +1,4 @@
-"""Reads a delay in any of the forms in which a service can state it."""
+"""Reads a delay from seconds, a timedelta, an aware datetime or a Retry-After header."""
 
 import math
 import re
@@ -11,10 +11,7 @@ from orbit_sdk.limits import HORIZON_MS_MAX
 
 
 def delay_ms(delay: object, name: str) -> int:
-    """Return the milliseconds from now, or 0 for a time in the past. Raises ConfigError, which names `name`.
-
-    `delay` is a number of seconds, a timedelta, an aware datetime, or the text of a Retry-After header.
-    """
+    """Return the milliseconds from now, or 0 for a time in the past."""
     if isinstance(delay, str):
         delay = _read_retry_after(delay.strip(), name)
     if isinstance(delay, datetime):

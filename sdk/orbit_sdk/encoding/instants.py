@@ -7,7 +7,6 @@ _RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,6})?(?P<zone>Z|[+-
 
 
 def parse_instant(text: str) -> datetime:
-    """The aware UTC datetime that `text` names. Raises ValueError."""
     match = _RFC3339.fullmatch(text)
     if match is None:
         raise ValueError("is not an RFC 3339 time: give date, time and time zone, such as 2026-12-27T08:30:00Z")
@@ -20,7 +19,6 @@ def parse_instant(text: str) -> datetime:
 
 
 def format_instant(moment: datetime) -> str:
-    """`moment` as the API writes it. Raises ValueError for a naive datetime, whose instant would be a guess."""
     if moment.tzinfo is None:
         raise ValueError("the datetime must have a time zone")
     return f"{moment.astimezone(UTC).replace(tzinfo=None).isoformat()}Z"

@@ -25,7 +25,6 @@ _HINTS = (
 
 
 def parse_document(data: bytes | str, *, numbers: Numbers = Numbers.EXACT, first_line: int = 1) -> Any:
-    """Parse one JSON document that starts at `first_line` of its file. Raises InvalidJson."""
     try:
         return json.loads(data, cls=_StrictDecoder, numbers=numbers)
     except UnicodeError as error:
@@ -51,7 +50,7 @@ def split_lines(data: bytes) -> list[bytes]:
 
 
 class _StrictDecoder(json.JSONDecoder):
-    """Applies Orbit's rules for numbers and keys to the text that `json.loads` has read."""
+    """Applies Orbit's rules for numbers and keys, after `json.loads` has detected the encoding."""
 
     def __init__(self, *, numbers: Numbers) -> None:
         self._numbers = numbers

@@ -1,8 +1,7 @@
 """Reads and writes JSON without changing a digit of any number.
 
-Python's own `json` loses digits (`0.1000000000000000055` becomes `0.1`), accepts what Orbit refuses (`NaN`, duplicate
-keys, lone surrogates) and turns keys that are not strings into strings. Here, integers of any size are `int`, and
-`Decimal` and `Literal` are written as the digits they hold.
+Python's own `json` loses digits, accepts what Orbit refuses (`NaN`, duplicate keys, lone surrogates) and turns other
+keys into strings.
 """
 
 import enum
@@ -15,9 +14,9 @@ from functools import cache
 from typing import Any, NoReturn, Self
 
 DEPTH_MAX = 64  # levels of nesting that Orbit accepts in a document
-_DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once (a quadratic algorithm)
+_DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once.
 _INTEGER_BITS_MAX = 8192  # such an integer has fewer than _DIGITS_MAX digits
-_SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")  # the start of an escape from \ud800 to \udfff
+_SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 _DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")  # the exponents that `MarkedDecimal` writes
 
@@ -27,8 +26,6 @@ class InvalidJson(ValueError):
 
 
 class JsonSyntaxError(InvalidJson):
-    """The text is malformed. `cause` has the position."""
-
     def __init__(self, cause: json.JSONDecodeError) -> None:
         super().__init__(cause)
         self.cause = cause
@@ -49,7 +46,7 @@ class Numbers(enum.Enum):
 
 
 class Literal(str):
-    """A number as the text that was sent; written back unchanged. Raises ValueError for any other text."""
+    """A number as the text that was sent, which is written back unchanged."""
 
     __slots__ = ()
 
@@ -60,8 +57,6 @@ class Literal(str):
 
 
 class MarkedDecimal(Decimal):
-    """A Decimal that `decode` returns as a Decimal, even if a float or an integer could hold it."""
-
     __slots__ = ()
 
     def as_json_text(self) -> str:
@@ -69,11 +64,7 @@ class MarkedDecimal(Decimal):
         return f"{digits}E{exponent[0]}000{exponent[1:]}" if exponent else f"{digits}E-0"
 
 
-# -- Reading
-
-
 def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
-    """The value of one strict JSON document. Raises InvalidJson."""
     try:
         text = data if isinstance(data, str) else data.decode("utf-8")
     except UnicodeDecodeError as error:
@@ -81,7 +72,7 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
     if text.startswith("\ufeff"):
         raise InvalidJson("begins with a byte order mark")
     value = _decode(text, numbers, int)
-    # Valid UTF-8 can express a lone surrogate only by an escape such as \ud800, so most documents skip this check.
+    # Valid UTF-8 can express a lone surrogate only by an escape, so most documents skip this check.
     if _SURROGATE_ESCAPE.search(text) is not None:
         _refuse_lone_surrogates(value)
     return value
@@ -108,7 +99,6 @@ def _decoder(numbers: Numbers, parse_int: Callable[[str], int]) -> json.JSONDeco
 
 
 def _long_integer(text: str) -> int:
-    """`int(text)` for any number of digits."""
     if text.startswith("-"):
         return -_long_integer(text[1:])
     if len(text) <= _DIGITS_MAX:
@@ -170,22 +160,16 @@ def _check_utf8(text: str) -> None:
         raise InvalidJson("has a lone surrogate in a string") from None
 
 
-# -- Writing
-
 _ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"))
 
 
 def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
-    """The compact UTF-8 document of None, bool, int, float, Decimal, Literal, str, list, tuple or dict.
-
-    Raises InvalidJson for anything else: other types, keys that are not strings, `nan`, infinities, lone surrogates,
-    more than 64 levels (a circular value included). The outermost `envelope_levels` do not count.
-    """
+    """Return compact JSON, or raise InvalidJson. The outermost `envelope_levels` do not count toward DEPTH_MAX."""
     return encode_text(value, level=1 - envelope_levels).encode("utf-8")
 
 
 def encode_text(value: Any, *, level: int = 1) -> str:
-    """Like `encode`, as a string that is sure to be valid UTF-8. `level` is the value's depth; 1 is the root."""
+    """`level` is the value's depth, where 1 is the root."""
     text = _ENCODER.encode(value) if _is_plain(value, level) else _write(value, level)
     if not text.isascii():
         _check_utf8(text)
@@ -193,7 +177,7 @@ def encode_text(value: Any, *, level: int = 1) -> str:
 
 
 def canonical(value: Any) -> bytes:
-    """Like `encode`, with the members of every object sorted. Orbit compares content in this form."""
+    """Encode with sorted members, the form in which Orbit compares content."""
     return encode(_sorted(value))
 
 
@@ -255,7 +239,7 @@ def _key(key: object) -> str:
 
 
 def invalid_value_path(value: Any) -> str:
-    """The path of the first value that `encode` rejects, such as `payload.lines[3].at`. Empty for the root."""
+    """Return the path of the first value that `encode` rejects, or "" for the root."""
     place = ""
     for _ in range(DEPTH_MAX):
         if isinstance(value, dict):
@@ -264,7 +248,6 @@ def invalid_value_path(value: Any) -> str:
             members = [(f"[{index}]", item) for index, item in enumerate(value)]
         else:
             return place
-        # Descend into the first member that cannot be encoded. If all can, the fault is in the container itself.
         for name, item in members:
             try:
                 encode_text(item)

@@ -18,7 +18,6 @@ _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)
 
 
 def is_id(text: object) -> bool:
-    """Whether `text` has the form of an Orbit id."""
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
@@ -28,13 +27,11 @@ def _matching(pattern: re.Pattern[str], description: str, value: object) -> str:
     return value
 
 
-# Types for the fields of models.
 Id = Annotated[str, ReadBy(partial(_matching, _ID, "32 lower-case hex digits"))]
 Revision = Annotated[str, ReadBy(partial(_matching, _REVISION, "a decimal string"))]
 
 
 def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) -> str:
-    """Return `text` if it is a valid name. Raises ConfigError, whose message begins with `what`."""
     if isinstance(text, str) and 1 <= len(text) <= length_max and text.isprintable() and text == text.strip(" "):
         return text
     rule = f"1 to {length_max} printable characters without leading or trailing spaces"
@@ -49,7 +46,6 @@ def checked_integer(value: object, what: str, lowest: int, highest: int) -> int:
 
 
 def checked_duration(shortest: timedelta, longest: timedelta, value: object, name: str) -> timedelta:
-    """Return `value`, a timedelta or a number of seconds, as a timedelta. Raises ConfigError if it is out of range."""
     seconds = math.nan  # outside every range
     if isinstance(value, timedelta):
         seconds = value.total_seconds()
@@ -71,7 +67,6 @@ def string_or_function(check: Callable[[Any, str], str], value: Any, name: str) 
 
 
 def checked_database(value: object, name: str) -> bool | str:
-    """Return the value of an `atomic` option. Raises ConfigError."""
     if not isinstance(value, bool | str) or value == "":
         raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
     return value

@@ -14,10 +14,7 @@ class Secret(str):
 
 
 class HiddenFrames:
-    """Removes the frames of a block's calls from any exception that leaves the block, and from its causes.
-
-    Use it around calls that hold a secret in variables of their own, as an HTTP library does with a request's headers.
-    """
+    """Removes the frames of a block's calls, whose variables may hold a secret, from any exception and its causes."""
 
     def __enter__(self) -> None:
         # An exception that the caller is already handling did not come from the block, so it keeps its traceback.

@@ -1,4 +1,4 @@
-"""A task's reference: a second ID, derived from its idempotency key, that Orbit accepts in place of the task ID."""
+"""Derives a task's reference from its idempotency key."""
 
 import hashlib
 import re
@@ -13,7 +13,7 @@ def reference_of(key: str) -> str:
 
 
 def result_id_field(payload: Any) -> dict[str, str]:
-    """The log field `result_id` if `payload` is that of a Django task from the outbox. Empty for any other task."""
+    """Return the log field `result_id` if `payload` is that of a Django task from the outbox."""
     if not isinstance(payload, dict) or payload.keys() - {"typed"} != _OUTBOX_CALL_MEMBERS:
         return {}
     result_id = payload["id"]

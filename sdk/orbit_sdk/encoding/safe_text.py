@@ -7,7 +7,6 @@ def printable(text: str) -> str:
 
 
 def text_of(value: object) -> str:
-    """`str(value)`, or a placeholder if that raises."""
     try:
         return str(value)
     except BaseException as error:

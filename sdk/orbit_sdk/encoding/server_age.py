@@ -7,5 +7,4 @@ _REASONS = ("is not a known field", "is not a known parameter", "no such path", 
 
 
 def suggests_older_server(message: str) -> bool:
-    """Whether a refusal says that the server lacks something that the SDK has asked for."""
     return any(reason in message for reason in _REASONS)

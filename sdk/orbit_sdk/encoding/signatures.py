@@ -1,7 +1,4 @@
-"""Inspects users' functions and classes, whose annotations may name what only a type checker imports.
-
-By default, `inspect` raises NameError for such a name.
-"""
+"""Inspects functions and classes without a NameError for annotations that only a type checker can resolve."""
 
 import inspect
 from annotationlib import Format

@@ -1,6 +1,6 @@
 """Escapes control characters and direction overrides, so that printed text cannot control or mislead a terminal.
 
-The escapes are those of JSON. Escaping a compact JSON document therefore leaves it valid and equal in value.
+The escapes are those of JSON, so a compact JSON document keeps its value.
 """
 
 import json
@@ -18,7 +18,6 @@ _NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
 
 
 def escape_text(text: str) -> str:
-    """Escape everything unsafe, but keep tabs and line feeds."""
     return _UNSAFE_IN_TEXT.sub(_json_escape, text)
 
 

@@ -1,4 +1,4 @@
-"""Writes UUIDs, times, durations and Decimals as text, and reads them back."""
+"""Writes the text types as text, in ISO 8601 where that applies, and reads them back."""
 
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -13,29 +13,23 @@ _DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(
 
 
 def text_form(value: object) -> str:
-    """Return the text that stands for a value in JSON. Times and durations are written as in ISO 8601."""
     if isinstance(value, timedelta):
         return _duration_text(value)
     return value.isoformat() if isinstance(value, date | time) else str(value)
 
 
 def printed_forms(text: str) -> Iterator[str]:
-    """Yield the other ways in which a program may print the UUID, time or duration that `text` stands for.
-
-    The worker masks these too when it hides a sensitive argument.
-    """
+    """Yield the other ways in which a program may print the value that `text` stands for, so they can be masked."""
     for parse in PARSERS.values():
         with suppress(ValueError, ArithmeticError):
             value = parse(text)
-            # Parsers also accept other spellings, but only Orbit's own can stand for an argument. A Decimal is printed
-            # as it is sent, so it has no other form.
+            # Only Orbit's own spelling can stand for an argument, and a Decimal is printed as it is sent.
             if text_form(value) == text and not isinstance(value, Decimal):
                 forms = [value.hex] if isinstance(value, UUID) else [str(value), repr(value)]
                 yield from forms
 
 
 def _duration_text(duration: timedelta) -> str:
-    """Write a duration such as `P1DT2H0.5S`. Units whose count is zero are left out."""
     length = abs(duration)
     seconds = f"{length.seconds % 60}.{length.microseconds:06}".rstrip("0").rstrip(".")
     counts = {"H": str(length.seconds // 3600), "M": str(length.seconds // 60 % 60), "S": seconds}
@@ -61,7 +55,7 @@ def _parse_datetime(text: str) -> datetime:
     return datetime.fromisoformat(text)
 
 
-# Callers take the first entry that a class is a subclass of. datetime is a subclass of date, so it precedes date.
+# The first matching class wins, so datetime precedes its base class date.
 PARSERS: Mapping[type, Callable[[str], Any]] = {
     UUID: UUID,
     datetime: _parse_datetime,

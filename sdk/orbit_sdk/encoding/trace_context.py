@@ -1,7 +1,6 @@
 """Reads the caller's W3C trace context, so that a task continues the trace that enqueued it.
 
-The context travels in headers and not in the task. It is therefore no part of the content that an idempotency key
-stands for, and a server that does not know a header ignores it.
+The context travels in headers, so it is no part of the content that an idempotency key stands for.
 """
 
 import re
@@ -12,7 +11,7 @@ _TRACEPARENT = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
 
 def current_traceparent() -> str | None:
-    """The context of the current span, if any. OpenTelemetry is used only if the program has imported it."""
+    """OpenTelemetry is used only if the program has imported it."""
     if "opentelemetry.trace" not in sys.modules:
         return None
     from opentelemetry.trace import get_current_span
@@ -22,10 +21,7 @@ def current_traceparent() -> str | None:
 
 
 def trace_headers(of_items: Sequence[str | None]) -> dict[str, str]:
-    """The headers for the current span and for a batch's items. As the standard asks, invalid contexts are ignored.
-
-    `of_items` has the traceparent of each item. An item without a valid one keeps its position, as an empty string.
-    """
+    """As the standard asks, an item's invalid context is ignored. It keeps its position, as an empty string."""
     headers = {}
     if current := current_traceparent():
         headers["traceparent"] = current

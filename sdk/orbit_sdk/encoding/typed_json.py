@@ -1,11 +1,6 @@
 """Validates decoded JSON against a type annotation and converts it: payloads of handlers, API responses, files.
 
-It supports dataclasses, TypedDicts, and their member types (`str int float bool None Any Literal Decimal
-datetime`, enums of strings, `list`, `tuple`, `dict`, unions, other dataclasses and TypedDicts); pydantic models where
-pydantic is installed. Nothing is converted but JSON arrays to tuples, objects to dataclasses, strings to times and
-enums, and numbers to the annotated `float` or `Decimal`.
-
-A *reader* is a function that takes a decoded value and returns it converted, or raises TypeMismatch.
+A *reader* takes a decoded value and returns it converted, or raises TypeMismatch.
 """
 
 import dataclasses
@@ -29,15 +24,12 @@ Reader = Callable[[Any], Any]
 
 
 class TypeMismatch(ValueError):
-    """A value does not have the expected type."""
-
     def __init__(self, reason: str, place: str = "") -> None:
         self.reason = reason
         self.place = place
         super().__init__(f"{place} {reason}".lstrip())
 
     def within(self, place: str) -> TypeMismatch:
-        """The same error, with `place` put in front of its path."""
         return TypeMismatch(self.reason, place + self.place)
 
 
@@ -54,13 +46,10 @@ class Model:
 
 @dataclasses.dataclass(frozen=True)
 class RawModel(Model):
-    """Keeps the original JSON object in `raw`."""
-
     raw: Mapping[str, Any] = dataclasses.field(default_factory=dict, repr=False, compare=False, kw_only=True)
 
 
 def read(annotation: Any, value: Any, place: str) -> Any:
-    """Convert `value` to the annotated type. Raises TypeMismatch with the path of the invalid value."""
     try:
         return _cached_reader(annotation)(value)
     except TypeMismatch as error:
@@ -68,7 +57,7 @@ def read(annotation: Any, value: Any, place: str) -> Any:
 
 
 def reader_of(annotation: Any) -> Reader:
-    """Build the reader for an annotation. Raises ConfigError if no value can be checked against it."""
+    """Raises ConfigError if no value can be checked against the annotation."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is None:
         if annotation in _PLAIN:
@@ -107,9 +96,6 @@ def reader_of(annotation: Any) -> Reader:
 
 
 _cached_reader = cache(reader_of)
-
-
-# -- Plain values
 
 
 def _unchanged(value: Any) -> Any:
@@ -179,11 +165,7 @@ def _literal(choices: tuple[Any, ...], value: Any) -> Any:
     return value
 
 
-# -- Containers
-
-
 def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
-    """Read an array, each element with the next of `readers`. That iterable may be endless."""
     elements = _array(value)
     converted: list[Any] = []
     try:
@@ -228,20 +210,14 @@ def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
     raise TypeMismatch("; or ".join(reasons))
 
 
-# -- Dataclasses, TypedDicts and pydantic models
-
-_OBJECTS: dict[Any, Reader] = {}  # the readers of dataclasses and TypedDicts, by class
+_OBJECTS: dict[Any, Reader] = {}
 _BUILDING = threading.RLock()  # keeps other threads from using a partly built reader
 if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that another thread held during the fork
     os.register_at_fork(before=_BUILDING.acquire, after_in_parent=_BUILDING.release, after_in_child=_BUILDING.release)
 
 
 def _build_object_reader(annotation: Any) -> Reader:
-    """Build and register the reader of a dataclass or a TypedDict.
-
-    The class may contain itself, as `TaskError.cause` does, so its reader is registered before those of its members are
-    built.
-    """
+    """A class may contain itself, so its reader is registered before those of its members are built."""
     # These two are filled at the end of this function, before `read` is first called.
     readers: dict[str, Reader] = {}
     required: set[str] = set()
@@ -279,7 +255,6 @@ def _build_object_reader(annotation: Any) -> Reader:
 
 
 def _field_types(annotation: Any) -> tuple[dict[str, Any], set[str]]:
-    """Return the types of a class's members, and the names of those that are required."""
     try:
         hints = typing.get_type_hints(annotation, include_extras=True)
     except NameError as error:

@@ -29,9 +29,9 @@ def unwrapped(value: Any) -> Any:
 
 
 def payload_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Build the payload of a call. Wrapped arguments are unwrapped and listed in `typed`, which is otherwise absent."""
+    """Build the payload of a call. `typed` is absent unless an argument is wrapped."""
     payload: dict[str, Any] = {"args": list(args), "kwargs": dict(kwargs)}
-    # The names are sorted, so that a call that is repeated with its keywords in another order has the same `typed`.
+    # The names are sorted, so that `typed` does not depend on the order of a call's keywords.
     for member, places in (("args", range(len(args))), ("kwargs", sorted(kwargs, key=str))):
         for place in places:
             value = payload[member][place]

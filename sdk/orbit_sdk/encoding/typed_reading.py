@@ -1,7 +1,6 @@
 """Builds a task's argument or result from its JSON form and its annotation.
 
-Only plain JSON types are left to `typed_json.read`, because it follows the rules of Orbit's API: it would convert every
-time to UTC, for example.
+The API's readers get only plain JSON types, because they would convert every time to UTC, for example.
 """
 
 import dataclasses
@@ -32,14 +31,11 @@ _JSON_TYPES = (str, int, float, bool, NoneType)
 
 
 def from_json(value: Any, annotation: Any, place: str) -> Any:
-    """Convert a JSON value to the annotated type. Raises TypeMismatch.
-
-    Under an annotation that names no supported type, the value stays JSON.
-    """
+    """Raises TypeMismatch. Under an annotation that names no supported type, the value stays JSON."""
     annotation = _without_aliases(annotation)
     kind: Any = typing.get_origin(annotation) or annotation
     arguments = typing.get_args(annotation)
-    # None is accepted under any annotation. Only an enum reads it, because a member can have the value None.
+    # None fits any annotation, but an enum can have a member with that value.
     if value is None and not (isinstance(kind, type) and issubclass(kind, Enum)):
         return None
     if kind in (typing.Union, UnionType):
@@ -54,7 +50,6 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
 
 
 def _without_aliases(annotation: Any) -> Any:
-    """Return the type behind `type` aliases, NewType, Annotated and Final."""
     try:
         target = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
     except NameError:  # The alias names what is imported for type checkers only.
@@ -97,7 +92,7 @@ def _enum_member(value: Any, kind: type[Enum]) -> Enum:
 
 
 def _key(key: str, annotation: Any, place: str) -> Any:
-    """Convert a dictionary's key. JSON keys are strings, so one that does not fit is also tried as an integer."""
+    """JSON keys are strings, so one that does not fit is also tried as an integer."""
     try:
         return from_json(key, annotation, place)
     except TypeMismatch:
@@ -107,11 +102,7 @@ def _key(key: str, annotation: Any, place: str) -> Any:
 
 
 def _union(value: Any, options: Sequence[Any], place: str) -> Any:
-    """Convert a value to one of a union's options.
-
-    A number or a boolean stays as it is if the union lists its exact type. Otherwise the first option that converts the
-    value to something different wins, so `str | UUID` gives a UUID where it can. Failing that, the first fit is used.
-    """
+    """Prefer an option that changes the value, so that `str | UUID` gives a UUID where it can."""
     if type(value) in (int, float, bool) and type(value) in options:
         return value
     candidates, reasons = [], []
@@ -128,7 +119,6 @@ def _union(value: Any, options: Sequence[Any], place: str) -> Any:
 
 def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:
     is_tuple, is_named = issubclass(kind, tuple), hasattr(kind, "_fields")
-    # Expand `arguments` to one annotation for each item. A tuple of fixed length has that already.
     if is_named:
         arguments = [_member_types(kind).get(name, Any) for name in kind._fields]
     elif not is_tuple or not arguments or ... in arguments:  # It has any length, and one type for all items.
@@ -152,10 +142,7 @@ def _object(members: Mapping[str, Any], kind: Any, place: str) -> Any:
 
 @lru_cache(1024)
 def _member_types(kind: Any) -> dict[str, Any]:
-    """Return the annotations of a class and its bases, by member name.
-
-    Each is resolved alone, so that a name which only type checkers know affects no other member.
-    """
+    """Resolve each annotation alone, so that a name which only type checkers know affects no other member."""
     types = {}
     for base in reversed(kind.__mro__):
         nested_classes = {name: attribute for name, attribute in vars(base).items() if isinstance(attribute, type)}

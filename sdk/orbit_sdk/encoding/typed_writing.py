@@ -16,19 +16,15 @@ from orbit_sdk.encoding.typed_reading import from_json
 from orbit_sdk.errors import InvalidRequest
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
-# For an error's advice: the text before an annotation, such as `order:`, `Order.due:` or `->`, and the given value.
+# An annotation's prefix in an error's advice, such as `order:` or `->`, and the given value.
 _Declared = tuple[str, Any]
 
 
 def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
-    """Return the form in which `value` is sent: the value itself, or wrapped JSON if it needs conversion.
+    """Return the value itself, or wrapped JSON if it needs conversion. Unsupported types are left for the encoder.
 
-    Lazy translations become strings without wrapping, because they are not converted back.
-
-    `decimals_are_json` says that the caller can send a Decimal as a JSON number. Decimals then become text only if
-    something else in the value needs conversion.
-
-    Raises InvalidRequest. A value of an unsupported type is left for the JSON encoder to refuse.
+    Lazy translations become strings without wrapping, because they are not converted back. With `decimals_are_json`,
+    Decimals become text only if something else in the value needs conversion.
     """
     if type(value) in _SCALARS:
         return value
@@ -47,11 +43,7 @@ def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
 
 
 def require_round_trip(value: Any, form: Any, annotation: Any, place: str, declaration: str) -> None:
-    """Raise InvalidRequest unless `annotation` turns `form`, the result of `stored`, back into `value`.
-
-    For example, a UUID that is passed for a parameter without an annotation would arrive as a string.
-    `declaration` is the text before the annotation in the error's advice: `name:` or `->`.
-    """
+    """Raise InvalidRequest unless `annotation` turns `form`, the result of `stored`, back into `value`."""
     difference: _Declared | None
     detail = ""
     try:
@@ -101,7 +93,6 @@ def _is_dataclass(value: object) -> bool:
 
 
 def _is_lazy(value: object) -> bool:
-    """Whether the value is one of Django's lazy translations. This does not import Django."""
     # Without Django, this tests against the empty tuple, which matches nothing.
     return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
 
@@ -111,11 +102,7 @@ def _is_model(value: object) -> bool:
 
 
 def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
-    """Return a copy of `root` in which enums are their values, and lazy translations are strings.
-
-    With `is_typed`, also turn the TEXT_TYPES into text, dataclasses into dicts, and integer keys into strings. Raises
-    InvalidRequest for a model instance, a compound key, or too many levels.
-    """
+    """Replace enums and lazy translations, and with `is_typed` also text types, dataclasses and integer keys."""
 
     def convert(value: Any, level: int) -> Any:
         if level > DEPTH_MAX:
@@ -142,11 +129,7 @@ def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
 
 
 def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
-    """Return the innermost parameter or field whose value did not arrive as it was sent, or None.
-
-    `owner` is the parameter or field that contains `sent`. A dataclass's fields have annotations of their own, so each
-    becomes the owner of its value.
-    """
+    """Return the innermost parameter or field whose value did not arrive as it was sent. `owner` contains `sent`."""
     if _is_dataclass(sent):
         if type(arrived) is not type(sent):
             return owner
@@ -169,8 +152,6 @@ def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
 
 
 def _annotation_for(value: object) -> str:
-    """Return an annotation that describes the value, to suggest in an error message."""
-
     def union(items: Any) -> str:
         return " | ".join(dict.fromkeys(map(_annotation_for, items))) or "Any"
 

@@ -1,7 +1,6 @@
 """Keeps the Python types of App arguments, App results and step results, which are sent as plain JSON.
 
-Decimals are marked. JSON has no room for a mark on a tuple or an enum member, so those are restored from the
-annotations of the receiving function.
+Decimals are marked. Tuples and enum members cannot be, so they are restored from annotations.
 """
 
 import inspect
@@ -17,20 +16,15 @@ from orbit_sdk.encoding.signatures import class_annotations, signature_of
 
 
 def marked(value: Any) -> Any:
-    """A copy of `value` whose Decimals are marked, so that they are not decoded as floats."""
     return _with_decimals(value, MarkedDecimal, DEPTH_MAX)
 
 
 def unmarked(value: Any) -> Any:
-    """A copy of `value` with plain Decimals.
-
-    Earlier releases sent values in this form, so repeating one of their calls under its idempotency key needs it.
-    """
+    """Earlier releases sent plain Decimals, so repeating one of their calls under its key needs this form."""
     return _with_decimals(value, Decimal, DEPTH_MAX)
 
 
 def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: tuple[int, ...] = ()) -> Any:
-    """Return a copy of `value` in which each Decimal is a `kind`. `parents` has the IDs of the enclosing containers."""
     if isinstance(value, Decimal):
         return kind(value)
     # A value that is circular or too deep is left as it is, for the encoder to refuse.
@@ -44,10 +38,7 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
 
 
 def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, object] | None = None) -> dict[str, Any]:
-    """Return the annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`.
-
-    `fallback_names` are used if the function's module lacks them, as with an import under `if TYPE_CHECKING`.
-    """
+    """Return the annotations by name. `fallback_names` are used if the function's module lacks them."""
     signature = signature_of(function)
     unresolved = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     unresolved["return"] = signature.return_annotation
@@ -56,8 +47,7 @@ def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, ob
 
 
 def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
-    """Evaluate the strings in an annotation, with the names in `namespace`. Return `Any` on failure."""
-    # `get_type_hints` needs an object that has annotations, so a temporary class carries this one.
+    # `get_type_hints` needs an object that has annotations.
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})
     try:
         return typing.get_type_hints(holder, globalns=namespace)["value"]
@@ -67,7 +57,7 @@ def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
 
 
 def restored(value: Any, annotation: Any) -> Any:
-    """A decoded value with the tuples and enum members that `annotation` names. What does not fit stays unchanged."""
+    """Restore the tuples and enum members that `annotation` names. If it does not apply, return the same object."""
     try:
         annotation = getattr(annotation, "__value__", annotation)  # an alias made by the `type` statement
     except NameError:  # The alias names what is imported for type checkers only.
@@ -93,12 +83,7 @@ def restored(value: Any, annotation: Any) -> Any:
 
 
 def _restored_union(value: Any, options: Sequence[Any]) -> Any:
-    """Restore a value under a union, with one of its options.
-
-    An option that has the value's own type wins, because `list | tuple` does not say which of them was sent. Otherwise,
-    the first option that applies to the value wins. `restored` returns the very same object if an option does not
-    apply, so any new object counts, even an equal copy.
-    """
+    """An option with the value's own type wins, because `list | tuple` does not say which of them was sent."""
     options = [option for option in options if option is not NoneType]
     for option in options:
         if (typing.get_origin(option) or option) is type(value):

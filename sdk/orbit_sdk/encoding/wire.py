@@ -1,8 +1,6 @@
 """Builds requests and reads responses for both clients, without I/O.
 
-A `Call` is one request together with the function that verifies its response. A client only moves bytes: it sends
-`call.request` and passes the response to `call.read`. An *envelope* is the JSON object of every API response, with a
-`request_id` and either `data` or `error`.
+An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`.
 """
 
 import math
@@ -31,10 +29,7 @@ _GATEWAY_STATUSES = (502, 503, 504)
 
 @dataclass(frozen=True)
 class Request:
-    """One HTTP request below the base URL. `wait_seconds` is how long the server may delay its response.
-
-    `token`, if it is set, replaces the token that the transport was created with.
-    """
+    """`wait_seconds` is how long the server may delay its response. `token` replaces the transport's token."""
 
     method: str
     path: str
@@ -62,7 +57,6 @@ class Answer:
     data: Any
 
     def member(self, name: str, kind: Any) -> Any:
-        """That member of the data, read as the type `kind`. Raises UnverifiableResponse."""
         try:
             return read(kind, read(dict, self.data, "data").get(name), f"data.{name}")
         except TypeMismatch as error:
@@ -81,10 +75,7 @@ class Refusal(Model):
 
 @dataclass(frozen=True)
 class Call[T]:
-    """A request, the statuses that mean success, and how the data of a success becomes a value.
-
-    `verify` raises UnverifiableResponse. `seconds_max` shortens the client's time-out for this call.
-    """
+    """A request and the function that verifies its response. `seconds_max` shortens the client's timeout."""
 
     request: Request
     verify: Callable[[Answer], T]
@@ -92,7 +83,7 @@ class Call[T]:
     seconds_max: float = math.inf
 
     def read(self, response: Response, numbers: Numbers) -> T:
-        """The value of a verified success. Raises ApiError (Orbit refused) or UnverifiableResponse."""
+        """Raises ApiError if Orbit refused, and UnverifiableResponse for anything else but a verified success."""
         request = self.request
         answer = _parse_envelope(response, numbers)
         try:
@@ -104,7 +95,6 @@ class Call[T]:
 
 
 def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
-    """The data of a success. Raises ApiError for a failure envelope, UnverifiableResponse for anything else."""
     status = response.status
     content_type = response.headers.get("content-type", "")
     is_json = content_type.partition(";")[0].strip().lower() == "application/json"
@@ -129,7 +119,6 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     if status >= 400 and "data" not in envelope:
         with suppress(TypeMismatch):  # A malformed error object leads to the UnverifiableResponse below.
             refusal = read(Refusal, envelope.get("error"), "error")
-            # An unknown path may mean that the base URL is wrong.
             if refusal.message.startswith("no such path") and (mistake := explain_path(response.server_url)):
                 refusal = replace(refusal, message=f"{refusal.message}: {mistake}")
             elif suggests_older_server(refusal.message):
@@ -138,11 +127,7 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     raise UnverifiableResponse("the body does not match the status", status=status, request_id=request_id)
 
 
-# -- Requests
-
-
 def check_key(key: str, *, place: str = "key") -> str:
-    """Return a valid idempotency key. Raises InvalidRequest."""
     if not isinstance(key, str) or _KEY.fullmatch(key) is None:
         raise InvalidRequest(place, "must be 1 to 128 printable ASCII characters without spaces")
     return key
@@ -155,7 +140,6 @@ def check_id(value: str, *, place: str) -> str:
 
 
 def checked_instant(moment: datetime, *, place: str) -> str:
-    """`moment` as the API writes it. Raises InvalidRequest for a naive datetime."""
     try:
         return format_instant(moment)
     except ValueError as error:
@@ -181,7 +165,6 @@ def get[T](path: str, verify: Callable[[Answer], T], query: Query = ()) -> Call[
 
 
 def long_poll[T](path: str, verify: Callable[[Answer], T], wait_ms: int | None, **filters: str | int | None) -> Call[T]:
-    """Build a long poll: a GET that returns on a change, or after `wait_ms`. Raises InvalidRequest."""
     if wait_ms is not None and not 0 <= wait_ms <= WAIT_MS_MAX:
         raise InvalidRequest("wait_ms", f"must be 0 to {WAIT_MS_MAX}")
     return Call(Request("GET", path, query_of(wait_ms=wait_ms, **filters), wait_seconds=(wait_ms or 0) / 1000), verify)
@@ -199,11 +182,7 @@ def post[T](
     envelope_levels: int = 0,
     item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
-    """A request with a JSON body. Raises InvalidRequest if the body is not valid JSON or is too large.
-
-    `key` is the idempotency key. The outermost `envelope_levels` of `document`, such as those of a batch, do not count
-    toward the limit on nesting. `item_traceparents` has the trace context of each item of a batch.
-    """
+    """Build a request with a JSON body and the idempotency key `key`. Raises InvalidRequest."""
     try:
         body = encode(document, envelope_levels=envelope_levels)
     except InvalidJson as error:

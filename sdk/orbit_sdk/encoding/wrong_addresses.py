@@ -7,10 +7,7 @@ _ADVICE = "use the base URL of Orbit's server, such as http://127.0.0.1:8080"
 
 
 def explain_response(url: str, status: int, headers: Mapping[str, str]) -> str | None:
-    """Name the likely mistake in the base URL `url`, given a response that is not the API's.
-
-    The names in `headers` are in lower case.
-    """
+    """Name the likely mistake in the base URL, given a response that is not the API's. Header names are lower case."""
     if status >= 500:
         return None
     if mistake := explain_path(url):
@@ -23,10 +20,7 @@ def explain_response(url: str, status: int, headers: Mapping[str, str]) -> str |
 
 
 def explain_path(url: str) -> str | None:
-    """Name the part of a base URL's path that probably does not belong there.
-
-    Call it only after a request has failed, because any path can be valid as a proxy's prefix.
-    """
+    """Call this only after a request has failed, because any path can be valid as a proxy's prefix."""
     segments = urlsplit(url).path.rstrip("/").split("/")
     if "admin" in segments:
         return f"the URL is that of the admin site; {_ADVICE}, without /admin"

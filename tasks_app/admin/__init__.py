@@ -1,12 +1,11 @@
 """The admin pages of tenants, tasks and plans. Importing them registers them.
 
-Pages are read-only (`base.py`). Every change is an *action* (`forms/actions.py`), usually on one object, its *target*.
+Pages are read-only. Every change is an *action*, usually on one object, its *target*.
 
 - An *operator* is the user, with their rights and tenants.
 - A *tenant* is an application with its namespaces. `Tenants` are the IDs of those that a user may see, or None for all.
 - A *panel* is the summary at the top of an object's page.
 - A *plan* submits a task on a schedule.
-- A *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
 - A *dead letter* is a failed task that has been neither replayed nor dismissed.
 - The *theme* is django-unfold.
 """

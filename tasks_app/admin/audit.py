@@ -1,4 +1,4 @@
-"""Admin pages of the audit log, with search and export. An entry's *actor* is a user, command, credential or server."""
+"""Admin pages of the audit log, with search and export."""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -82,7 +82,6 @@ class AuditEntryAdmin(OrbitModelAdmin):
     def shown_object(self, entry: Any) -> str:
         name = entry.object_link or clipped(entry.object_id)
         kind = audit_references.type_label(entry.object_type)
-        # The change list sets `shows_namespace`, which is false if the user sees only one namespace.
         return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace and entry.shows_namespace else kind)
 
     @admin.display(description=_("Actor"))
@@ -98,7 +97,6 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return [("export/<slug:form>/", require_GET(self.export_view), "tasks_app_auditentry_export")]
 
     def export_view(self, request: HttpRequest, form: str) -> StreamingHttpResponse:
-        """Exports every entry that matches the list's search and filters, oldest first."""
         operator = operator_of_request(request)
         if not operator.may(Right.EXPORT_AUDIT):
             raise PermissionDenied

@@ -1,7 +1,4 @@
-"""The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table.
-
-Django's add, change and delete views are disabled. `action_view` shows and runs the actions that replace them.
-"""
+"""The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table."""
 
 import base64
 import json
@@ -48,7 +45,6 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
-# The related rows that a list must load for each of these columns.
 _RELATED: Final = {
     "application": "application",
     "namespace": "namespace__application",
@@ -87,9 +83,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     is_oldest_first = False
     is_large = False  # whether the table grows with the number of tasks; `scanned` explains the effect
     tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NO_TENANT if it has none
-    hidden_fields: tuple[str, ...] = ()  # fields that are never shown, such as digests
+    hidden_fields: tuple[str, ...] = ()
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
-    payload_fields: tuple[str, ...] = ()  # fields that require the read_payload permission
+    payload_fields: tuple[str, ...] = ()
     payload_members: Mapping[str, str] = {}  # JSON field -> its one member that requires the read_payload permission
     change_form_template = "orbit/object.html"
     change_form_outer_before_template = "orbit/panel.html"
@@ -115,8 +111,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             for column, member in self.payload_members.items():
                 setattr(row, column, with_member_hidden(getattr(row, column), member))
         return row
-
-    # -- Lists, paged by primary key (see `lists/paging.py`)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         context = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
@@ -150,7 +144,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
-        """Allows no sorting, because lists are paged in the order of `keyset`."""
         return ()
 
     def get_list_select_related(self, request: HttpRequest) -> Any:
@@ -180,11 +173,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         """Lets a subclass add data from other tables to the rows of a list's page, after they are loaded."""
 
     def matching(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
-        """Yields `columns` of all rows that match the request's search and filters, oldest first, in batches."""
         return self.change_list(request).batches(request, *columns, where=where)
 
     def change_list(self, request: HttpRequest) -> KeysetChangeList:
-        """Applies the request's search and filters, without loading a page of rows."""
         vars(request)[_UNPAGED] = True
         try:
             change_list: KeysetChangeList = self.get_changelist_instance(request)
@@ -193,8 +184,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         finally:
             del vars(request)[_UNPAGED]
         return change_list
-
-    # -- Rows are read-only
 
     def get_readonly_fields(self, request: HttpRequest, obj: models.Model | None = None) -> list[str]:
         return self.get_fields(request, obj)
@@ -226,16 +215,12 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def has_delete_permission(self, request: HttpRequest, obj: models.Model | None = None) -> bool:
         return False
 
-    # -- An object's page, with its panel and available actions
-
     def panel(self, target: Any, operator: Operator) -> dict[str, Any]:
-        """Returns the context for `panel_template`."""
         return {}
 
     def change_view(
         self, request: HttpRequest, object_id: str, form_url: str = "", extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Shows an object's page. Despite Django's name for this view, it changes nothing."""
         target = self.get_object(request, unquote(object_id))
         if target is not None and self.has_view_permission(request, target):
             operator = operator_of_request(request)
@@ -260,8 +245,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
                 buttons.append((action, address, form))
         return buttons
 
-    # -- Additional views
-
     def get_urls(self) -> list[URLPattern]:
         name = f"{self.opts.app_label}_{self.opts.model_name}_action"
         routes = [*self.routes(), ("<path:object_id>/do/<slug:action>/", self.action_view, name)]
@@ -269,15 +252,12 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return [*own, *super().get_urls()]
 
     def routes(self) -> list[Route]:
-        """Returns the additional pages of this admin. Their paths are relative to that of its list."""
         return []
 
     def address(self, view: str, *args: Any) -> str:
-        """Returns the URL of one of this model's views, such as "changelist" or "change"."""
         return reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_{view}", args=args)
 
     def _list_address(self, request: HttpRequest) -> str:
-        """Returns the URL of the list, with the filters that it had when the operator left it."""
         query = request.GET.get(LIST_FILTERS)
         return self.address("changelist") + (f"?{query}" if query else "")
 
@@ -300,7 +280,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def render(self, request: HttpRequest, template: str, title: StrOrPromise, **context: Any) -> HttpResponse:
         site = self.admin_site.each_context(request)
-        # With `opts`, the theme's breadcrumbs link to the list.
         heading = {"opts": self.opts} if self.has_view_permission(request) else {"content_title": title}
         return TemplateResponse(request, f"orbit/{template}", {**site, **heading, "title": title, **context})
 
@@ -329,13 +308,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return action.form(**arguments)
 
     def _fresh_form(self, request: HttpRequest, action: AdminAction, target: Any) -> ActionForm:
-        """Returns an unbound form whose hidden fields record the target as it is now."""
         form = self.build_form(request, action, initial={"seen": action.seen(target)}, target=target)
         form.initial["shown"] = stale_forms.shown_values(form)
         return form
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
-        """Runs the action with a valid form. Shows the form again if the target has changed or the domain refuses."""
         target = form.target
         if form.cleaned_data["seen"] != action.seen(target):
             return self._stale_page(request, action, form, target)
@@ -348,15 +325,14 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         except OrbitError as error:
             if action.applies_to(target):
                 form.add_domain_error(error)
-            else:  # The page has no form to show the error in.
+            else:
                 messages.error(request, error_messages.explain(error))
             return self._action_page(request, action, form)
-        clear_attention_cache()  # The action may have resolved something that the dashboard lists as needing attention.
+        clear_attention_cache()
         page = _keeping_list(request, outcome.address or self.address("change", target.pk))
         return self.report(request, action, outcome, self._list_address(request) if outcome.is_deleted else page)
 
     def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
-        """Shows the outcome of an action, and leads to the page `back`."""
         if outcome.secret is not None:
             # The action has created a secret, such as a token. It appears only in this response, which browsers do not
             # cache. A redirect would need a message, which Django stores in a cookie or the session.
@@ -380,8 +356,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         target = form.target
         context = {
             "target": target,
-            "object": target,  # for the theme's breadcrumbs
-            "fits": action.applies_to(target),  # If not, the page has no form.
+            "object": target,
+            "fits": action.applies_to(target),
             "back": _keeping_list(request, self.address("change", target.pk)),
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),

@@ -1,4 +1,4 @@
-"""Actions that create an object. They have a button above the list and a form page, but no target."""
+"""Actions that create an object."""
 
 from collections.abc import Sequence
 from typing import Any, ClassVar
@@ -13,16 +13,12 @@ from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
 
 class CreateForm(ActionForm):
-    """Sets `request` before `prepare()` runs, so that a subclass can offer only the operator's own tenants."""
-
     def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
         self.request = request
         super().__init__(*args, target=None, **kwargs)
 
 
 class CreatingAdmin(OrbitModelAdmin):
-    """Admin pages with `create_actions`: actions whose form is a `CreateForm` and whose `run` gets None as target."""
-
     create_actions: ClassVar[Sequence[AdminAction]] = ()
 
     def routes(self) -> list[Any]:
@@ -36,7 +32,6 @@ class CreatingAdmin(OrbitModelAdmin):
         return super().changelist_view(request, {**(extra_context or {}), "create_buttons": buttons})
 
     def create_view(self, request: HttpRequest, action: str) -> HttpResponse:
-        """GET shows the form, with initial values from the query string. POST creates, unless it asks for a preview."""
         admin_action = next((candidate for candidate in self.create_actions if candidate.name == action), None)
         if admin_action is None:
             raise Http404

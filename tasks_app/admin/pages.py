@@ -19,7 +19,7 @@ from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100
-NAMESPACE_ACTIONS = AdminActions()  # filled by the modules of namespaces, credentials and webhooks
+NAMESPACE_ACTIONS = AdminActions()
 _RUN_TONES = {"ACCEPTED": "success", "REFUSED": "danger"}
 _NODE_TONES = {"STARTING": "info", "SERVING": "success", "DRAINING": "warning", "STOPPED": "neutral"}
 

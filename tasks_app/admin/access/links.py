@@ -1,4 +1,4 @@
-"""Keeps pages from linking to objects that the user may not view. The settings make its template tag a built-in."""
+"""Keeps pages from linking to objects that the user may not view."""
 
 from typing import Any
 

@@ -11,7 +11,7 @@ class ProjectUser:
 
     operator: Operator
 
-    is_project_user = True  # Templates and the menu test this to tell such a user from one with an account.
+    is_project_user = True
     is_active = is_staff = is_authenticated = True
     is_superuser = is_anonymous = False
 

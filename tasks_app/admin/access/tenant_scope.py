@@ -17,7 +17,6 @@ _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 
 
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
-    """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
     user: object = request.user
     if isinstance(user, ProjectUser):
         return user.operator.application_ids
@@ -41,7 +40,6 @@ def has_one_namespace(request: HttpRequest) -> bool:
 
 
 def filter_by_tenant(request: HttpRequest, rows: QuerySet[Any], path: str) -> QuerySet[Any]:
-    """Keeps the rows whose `path` leads to one of the user's namespaces or applications."""
     allowed_ids = application_ids(request)
     if allowed_ids is None or path == NO_TENANT:
         return rows
@@ -51,8 +49,6 @@ def filter_by_tenant(request: HttpRequest, rows: QuerySet[Any], path: str) -> Qu
 
 
 class TenantRelatedFilter(RelatedDropdownFilter):
-    """A drop-down of related rows, without those of other tenants."""
-
     def field_choices(self, field: Any, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         # The related model's own admin already restricts its rows to the user's tenants.
         page: Any = admin.site.get_model_admin(field.related_model)

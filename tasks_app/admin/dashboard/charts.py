@@ -1,4 +1,4 @@
-"""Builds the throughput and queue wait charts. `orbit/charts.html` and `charts.js` display them."""
+"""Builds the throughput and queue wait charts."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -22,7 +22,7 @@ COUNTS: Final = {
     EventType.FAILED: _("Failed"),
     EventType.RETRY_SCHEDULED: _("Retried"),
 }
-WAITS: Final = {50: _("Wait p50"), 95: _("Wait p95")}  # by percentile
+WAITS: Final = {50: _("Wait p50"), 95: _("Wait p95")}
 COLUMNS: Final = (*COUNTS.values(), *WAITS.values())
 
 # The name, the chart type and the counted event of each series.
@@ -32,9 +32,7 @@ _THROUGHPUT_SERIES: Final = (
     ("retried", "bar", EventType.RETRY_SCHEDULED),
     ("failed", "bar", EventType.FAILED),
 )
-# The subtitle for each length of an interval, in seconds.
 _UNITS: Final = {60: _("Tasks per minute"), 600: _("Tasks per 10 minutes"), 3600: _("Tasks per hour")}
-# The marks on the wait chart's logarithmic axis, in milliseconds.
 _WAIT_TICKS: Final = (
     (10, "10 ms"),
     (100, "100 ms"),
@@ -59,7 +57,6 @@ class Series:
 
 
 def charts(found: Overview) -> dict[str, Any]:
-    """Returns the `charts` variable of `orbit/charts.html`: both charts, and the same data as table rows."""
     last_start, _figures = found.points[-1]
     return {
         "graphs": [_throughput_chart(found), _wait_chart(found)],
@@ -74,7 +71,6 @@ def charts(found: Overview) -> dict[str, Any]:
 
 
 def cells(figures: Figures) -> list[str]:
-    """Formats the figures in the order of `COLUMNS`."""
     counts = [f"{figures.count_of(event):,}" for event in COUNTS]
     return [*counts, *(wait_text(figures.waited_ms(percent)) for percent in WAITS)]
 
@@ -87,7 +83,6 @@ def wait_text(waited_ms: int | None) -> str:
 
 
 def short_duration(ms: float) -> str:
-    """Formats a duration with one unit, as on the chart's axis: `35 ms`, `3.4 s`, `12.0 min`, `1.5 h` or `2.1 d`."""
     for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)):
         if ms >= unit_ms:
             return f"{ms / unit_ms:.1f} {unit}"
@@ -112,7 +107,6 @@ def _wait_chart(overview: Overview) -> dict[str, Any]:
 
 
 def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
-    """Returns the ticks from the last one below the shortest wait to the first that reaches the longest."""
     shortest, longest = min(waits, default=0), max(waits, default=0)
     ticks_below_shortest = sum(value < shortest for value, _label in _WAIT_TICKS)
     ticks_below_longest = sum(value < longest for value, _label in _WAIT_TICKS)
@@ -125,7 +119,6 @@ def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
 def _chart(
     name: str, title: StrOrPromise, subtitle: StrOrPromise, overview: Overview, series: list[Series], **options: Any
 ) -> dict[str, Any]:
-    """Returns the context of one chart. `charts.js` draws it from the member `json`."""
     data = {
         "times": [_wall_clock_ms(at) for at, _figures in overview.points],
         "zone": timezone.get_current_timezone_name(),

@@ -24,7 +24,7 @@ from tasks_app.shared.publication import pip_argument
 from tasks_app.shared.version import VERSION
 from tasks_app.states import Action, TaskState
 
-NEW_INSTALLATION_MAX: Final = 100  # an installation with more queues or unfinished tasks is in use
+NEW_INSTALLATION_MAX: Final = 100
 EXAMPLE_HANDLER: Final = "hello"
 
 _PAST_WAITING: Final = [state for state in TaskState.values if state not in (TaskState.READY, TaskState.SCHEDULED)]
@@ -45,15 +45,13 @@ ORBIT_CREDENTIALS_FILE=orbit.credentials.json python worker.py"""
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One item of the checklist. It has nothing to do with the steps of a task."""
-
     title: StrOrPromise
     text: StrOrPromise
     is_done: bool
     is_possible: bool  # the objects that it needs exist
     address: str | None = None  # None if the step has no form, or the operator lacks the permission
-    subject: str = ""  # the name of the object that completed the step
-    code: tuple[str, ...] = ()  # snippets to copy
+    subject: str = ""
+    code: tuple[str, ...] = ()
     has_form: bool = True
     is_next: bool = False
 
@@ -75,7 +73,6 @@ def _steps_of(operator: Operator) -> list[Step]:
     has_credential = credentials.exists()
 
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
-        """Returns the URL of a prefilled form that creates an object, or None if the operator may not use it."""
         may_use = operator.may(right) and f"tasks_app.view_{model}" in operator.rights
         if not may_use or (right is Right.CREATE_TENANTS and is_restricted):
             return None
@@ -151,7 +148,7 @@ def _belongs_to_project(namespace: Namespace) -> bool:
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
-    """Returns the objects that the steps refer to. Those that are still missing are None.
+    """Returns the objects that the steps refer to.
 
     The steps are about a queue with unfinished tasks, or else continue from the object that was added last.
     """
@@ -168,14 +165,12 @@ def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | N
 
 
 def next_page(operator: Operator, model: type[Model], new_id: str) -> str:
-    """The page to show after an object was added: the remaining steps if there are any, or else the object."""
     if is_new(operator):
         return reverse("admin:index")
     return reverse(f"admin:tasks_app_{model._meta.model_name}_change", args=[new_id])
 
 
 def is_new(operator: Operator) -> bool:
-    """Whether no task of the operator's tenants has started or ended yet."""
     queues = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
     unfinished_by_queue = {queue_id: count for queue_id, _namespace_id, count in queues}
     total = sum(unfinished_by_queue.values())

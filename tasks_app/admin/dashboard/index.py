@@ -1,4 +1,4 @@
-"""Builds the dashboard and its tiles. Other apps add their own with `add_tile`.
+"""Builds the dashboard and its tiles.
 
 The menu's badges show some of the same counts on every page, so the results are cached for a moment.
 """
@@ -33,8 +33,6 @@ _CACHE_KEY: Final = "orbit.needs"
 
 @dataclass(frozen=True)
 class Tile:
-    """One kind of problem. `find` counts it, and `right` is the permission needed to see it."""
-
     name: str
     title: StrOrPromise
     find: Callable[[Tenants], AttentionSummary]
@@ -53,13 +51,12 @@ def add_tile(
     title: StrOrPromise,
     find: Callable[[Tenants], AttentionSummary],
     model: str,
-    query: str = "",  # appended to the link: a query string or a fragment
+    query: str = "",
     url: str = "",
     *,
     explanation: StrOrPromise = "",
     is_optional: bool = False,
 ) -> None:
-    """Adds a tile for users who may view `model` ("app.model"). It links to that list, or to the URL named `url`."""
     app, model_name = model.split(".")
     url_name = f"admin:{url}" if url else f"admin:{app}_{model_name}_changelist"
     _tiles[name] = Tile(name, title, find, url_name, query, f"{app}.view_{model_name}", explanation, is_optional)
@@ -105,8 +102,7 @@ add_tile(
     is_optional=True,
 )
 
-_TASK_ERRORS: Final = ("unknown", "halted", "dead")  # these tiles are shown as errors, and the others as warnings
-# The explanations of the tiles above. Other apps pass theirs to `add_tile`.
+_TASK_ERRORS: Final = ("unknown", "halted", "dead")
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
     "halted": _("The first task of each of these sequences failed, so the later ones cannot start."),
@@ -128,7 +124,6 @@ _EXPLANATIONS: Final = {
 
 
 def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
-    """Adds the dashboard's data to the context of the index page. This is UNFOLD["DASHBOARD_CALLBACK"]."""
     now_us = database_now_us()
     visible = [tile for tile in _tiles.values() if request.user.has_perm(tile.right)]
     needs = [_shown(tile, tile_result(tile.name, request), now_us) for tile in visible]
@@ -140,7 +135,6 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["unchecked"] = [tile.title for tile in _tiles.values() if tile not in visible and _concerns(request, tile)]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
-        # The trend counts new unknown outcomes. That tile's `latest` has the times at which they arose.
         context["trend"] = current_trend(application_ids(request), tile_result("unknown", request).latest, now_us)
     if request.user.has_perm(_tiles["cleanup"].right):
         context["space"] = space.report(application_ids(request))
@@ -189,13 +183,11 @@ def badge_of(name: str, find: Callable[[Tenants], AttentionSummary] | None = Non
     return count
 
 
-# The menu in `orbit_project/operators_site/layout.py` names these two callbacks.
 unknown_badge = badge_of("unknown", partial(attention.count_needing_attention, "UNKNOWN"))
 dead_badge = badge_of("dead", partial(attention.count_needing_attention, "DEAD"))
 
 
 def clear_attention_cache() -> None:
-    """Clears the cached counts, so that the next page reflects an operator's change."""
     cache.delete(_CACHE_KEY)
 
 

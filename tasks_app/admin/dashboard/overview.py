@@ -29,7 +29,7 @@ class Selection:
     """What the query string selects. `scope` is one of the user's applications or queues; None means all."""
 
     period: throughput.Period
-    by: str  # what the breakdown groups by: a key of GROUPS
+    by: str
     scope: Application | Queue | None
 
     @property
@@ -41,7 +41,6 @@ class Selection:
         return self.scope.pk if isinstance(self.scope, Queue) else None
 
     def address(self, **changes: str | int | None) -> str:
-        """Returns the query string of this selection, with some parameters changed. None removes a parameter."""
         scope = {"application": self.application_id, "queue": self.queue_id}
         query = {"period": self.period.name, "by": self.by, **scope, **changes}
         return "?" + urlencode({name: value for name, value in query.items() if value is not None})
@@ -49,8 +48,6 @@ class Selection:
 
 @dataclass(frozen=True)
 class Stat:
-    """One of the large numbers above the charts."""
-
     label: StrOrPromise
     value: str
     note: StrOrPromise
@@ -58,7 +55,6 @@ class Stat:
 
 
 def overview(request: HttpRequest) -> dict[str, Any]:
-    """Returns the context for the query parameters `period`, `by`, `page`, and `application` or `queue`."""
     selection = _selection(request)
     report = throughput.overview(
         selection.period,
@@ -134,7 +130,6 @@ def _period_stats(selection: Selection, total: ReportLine) -> list[Stat]:
 
 
 def failure_rate(figures: Figures) -> str:
-    """Returns the failed tasks' share of those that succeeded or failed, or "" if there are none."""
     failed = figures.count_of(EventType.FAILED)
     finished = failed + figures.count_of(EventType.SUCCEEDED)
     if not finished:
@@ -150,7 +145,7 @@ def _change(line: ReportLine, event: EventType) -> str:
     if line.before is None or not line.before.count_of(event):
         return ""
     ratio = line.now.per_minute[event.lower()] / line.before.per_minute[event.lower()]
-    if ratio >= 10:  # "12×" is easier to read than "+1100%".
+    if ratio >= 10:
         return f"{ratio:,.0f}×"
     percent = round(100 * (ratio - 1))
     return f"{percent:+}%" if percent else "±0%"
@@ -160,7 +155,6 @@ def _breakdown(selection: Selection, lines: list[ReportLine], page_number: str |
     page = Paginator(lines, ROWS_PER_PAGE).get_page(page_number)
     full_names = {}
     if selection.by == "queue":  # queues of different namespaces often have the same name
-        # `loads_of` is used only for its names, which include the application and the namespace.
         queues = attention.loads_of(Queue.objects.filter(pk__in=[line.identity for line in page]))
         full_names = {queue.queue_id: queue.name for queue in queues}
     columns = (*COLUMNS, _("Failure rate"), _("Submitted vs. last week"))

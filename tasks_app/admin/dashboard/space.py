@@ -1,7 +1,7 @@
 """The dashboard's report on the size of the database, and on whether retention keeps up.
 
-Both are measured when the page is viewed (docs/internals/decisions/history.md). Retention runs only in a server with
-the maintenance role, which periodically stores an *observation*. A recent one shows that such a server is running.
+Retention runs only in a server with the maintenance role, which periodically stores an *observation*. A recent one
+shows that such a server is running.
 """
 
 import logging
@@ -18,7 +18,7 @@ from tasks_app.domain.upkeep import observation, retention
 from tasks_app.models import Application
 
 CACHE_SECONDS: Final = 60
-UNMAINTAINED_SECONDS: Final = 600  # if the latest observation is older, no server is running maintenance
+UNMAINTAINED_SECONDS: Final = 600
 _CACHE_KEY: Final = "orbit.space"
 
 _log = logging.getLogger("orbit.admin")
@@ -26,20 +26,17 @@ _log = logging.getLogger("orbit.admin")
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    size: Size | None  # None if it could not be read
+    size: Size | None
     kinds_behind: int  # how many kinds of data have rows that are overdue for deletion
 
     def is_maintained(self) -> bool:
-        """Returns whether a server has run maintenance recently.
-
-        This is not cached, so that the page's advice to start a server ends as soon as one runs maintenance.
-        """
+        """This is not cached, so that the page's advice to start a server ends as soon as one runs maintenance."""
         observed = observation.latest()
         return observed is not None and observed.taken_at > seconds_ago(UNMAINTAINED_SECONDS)
 
 
 def report(tenants: Tenants) -> Report | None:
-    """Returns the report, or None unless the user may see every tenant, because the tables hold the rows of all."""
+    """Returns None unless the user may see every tenant, because the tables hold the rows of all."""
     if not covers_every_tenant(tenants):
         return None
     cached_report: Report | None = cache.get_or_set(_CACHE_KEY, _measure, CACHE_SECONDS)
@@ -47,7 +44,6 @@ def report(tenants: Tenants) -> Report | None:
 
 
 def overdue_cleanup(tenants: Tenants) -> AttentionSummary:
-    """Counts the kinds of data with rows that should have been deleted a day ago, for the "Overdue cleanup" tile."""
     space_report = report(tenants)
     return AttentionSummary(space_report.kinds_behind if space_report else 0, oldest_at=None)
 

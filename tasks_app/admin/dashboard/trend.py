@@ -13,7 +13,7 @@ from tasks_app.domain.reports.throughput import Figures
 from tasks_app.observability.tallies import MINUTE_US
 from tasks_app.states import EventType
 
-HARMLESS_WAIT_MS: Final = 10_000  # changes between shorter waits do not affect the trend
+HARMLESS_WAIT_MS: Final = 10_000
 _LABELS: Final = {"worse": _("Getting worse"), "better": _("Improving"), "stable": _("Stable")}
 
 
@@ -39,7 +39,6 @@ def current_trend(tenants: Tenants, unknown_times: Sequence[int], now_us: int) -
 
 
 def trend(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> dict[str, Any]:
-    """Compares two consecutive windows. `unknown` counts the new unknown outcomes in each."""
     unknown_now, unknown_before = unknown
     direction, reasons = _direction(now, before, unknown)
     events = (EventType.ACCEPTED, EventType.STARTED, EventType.FAILED)
@@ -51,7 +50,6 @@ def trend(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> dict[s
 
 
 def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tuple[Count, Count]:
-    """Counts the times in the last `minutes` and in the window before. `times` holds only the newest `AGED_MAX`."""
     ages = [max(0, now_us - at) / MINUTE_US for at in times]
 
     def between(start: float, end: float) -> Count:
@@ -63,7 +61,6 @@ def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tupl
 
 
 def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> tuple[str, list[str]]:
-    """Returns the direction and, if it is "worse", the reasons."""
     unknown_now, unknown_before = unknown
     errors = now.count_of(EventType.FAILED) + unknown_now.value
     errors_before = before.count_of(EventType.FAILED) + unknown_before.value

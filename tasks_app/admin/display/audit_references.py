@@ -15,7 +15,6 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.display.columns import clipped
 
-# For each object type that has a page: its model, and the lookup that gives an object's name.
 _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "application": ("tasks_app.Application", "name"),
     "bulk": ("tasks_app.BulkOperation", "bulk_id"),
@@ -29,13 +28,12 @@ _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "webhook": ("tasks_app.Webhook", "name"),
     "worker_session": ("workers_app.WorkerSession", "worker_name"),
 }
-_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}  # the labels of types without a page
+_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}
 
 Reference = tuple[str, str]  # object type, ID
 
 
 def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Reference, str]:
-    """Returns a link for each object that still exists and that the user can view, with one query per type."""
     ids_by_type = defaultdict(set)
     for object_type, object_id in references:
         ids_by_type[object_type].add(object_id)

@@ -24,21 +24,20 @@ from tasks_app.shared.generated_keys import is_generated_key, label_of
 READ_CHARACTERS_MAX: Final = 2000
 VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.
 SHOWN_CHARACTERS_MAX: Final = 160
-_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")  # in a JSON string
+_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
 _REPR_TOKEN: Final = re.compile(r"'(?:[^'\\]|\\.)*'|.", re.DOTALL)  # a Python string, or any one character
-_REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)  # 'name': value
+_REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)
 # Matches the idempotency keys that Orbit derives for children, for the calls of `on_settled` and `on_failure`, and for
 # sensitive tasks. The group `chosen` is the part that the caller wrote, if the key has one.
 _DERIVED_KEY: Final = re.compile(r"(?:child|settled|failed|key):[0-9a-f]{32}(?::=(?P<chosen>.+)|:.+)?")
-_SPACED: Final = {",": ", ", ":": ": "}  # how these tokens are shown
-_CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}  # the members of a call, and how their values begin
+_SPACED: Final = {",": ", ", ":": ": "}
+_CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
 
 
 def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expression:
     """Returns SQL for the start of a payload. It is empty for a sensitive task, or one that is not `among` the IDs."""
     if not may_read:
         return Value("")
-    # The column `is_sensitive` is never false: it is NULL for a task that is not sensitive.
     is_shown = Q(is_sensitive=None) if among is None else Q(is_sensitive=None, pk__in=among)
     # This uses SUBSTR, because with LEFT, PostgreSQL would fetch the whole value. The extra character reveals whether
     # the payload is longer.
@@ -57,12 +56,10 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
 
 
 def with_payload_start(tasks: QuerySet[Task], *, may_read: bool) -> QuerySet[Any]:
-    """Gives each task the attribute `payload_start`, and leaves its whole payload and result unread."""
     return tasks.defer("payload", "result").annotate(payload_start=payload_start(may_read=may_read))
 
 
 def with_calls(tasks: Iterable[Any]) -> list[tuple[Task, SafeString]]:
-    """Pairs each task of `with_payload_start` with its call."""
     return [(task, call(task.handler.handler, task.payload_start)) for task in tasks]
 
 
@@ -74,8 +71,7 @@ def call(handler: str, start: str) -> SafeString:
 
 
 def arguments_text(start: str) -> str:
-    """Returns the arguments of a call as plain text, with an ellipsis wherever something is left out."""
-    celery = celery_call(start)  # None unless this is a whole Celery message
+    celery = celery_call(start)
     if celery is not None and (celery.is_hidden or not celery.has_json):
         described = [
             *_described(celery.argsrepr, brackets=("()", "[]")),
@@ -146,13 +142,11 @@ def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str
 
 
 def _members(tokens: list[str]) -> dict[str, list[str]]:
-    """Maps the name of each member of an object to the tokens of its value."""
     # The tokens of an item are the quoted name, a colon and the value. A cut can leave an item without a value.
     return {_readable(item[0][1:-1]): item[2:] for item in _items(tokens) if item[2:]}
 
 
 def _items(tokens: list[str]) -> Iterator[list[str]]:
-    """Splits an array or object, whose end may be missing, at its own commas."""
     item: list[str] = []
     depth = 0
     for piece in tokens[1:]:

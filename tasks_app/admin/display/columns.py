@@ -21,19 +21,14 @@ _LAST_DAY = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def time_column(field: str, label: Any) -> Callable[..., str]:
-    """Returns a `list_display` method that shows `field` as a relative time: `created = time_column(...)`."""
-
     @admin.display(description=label)
     def column(model_admin: Any, row: Any) -> str:
-        # The change list sets `listed_at_us` on each row to the database's current time.
         return relative_time(getattr(row, field), getattr(row, "listed_at_us", None))
 
     return column
 
 
 def text_column(field: str, label: Any) -> Callable[..., str]:
-    """Returns a `list_display` method that shows `field` on one line of limited width."""
-
     @admin.display(description=label)
     def column(model_admin: Any, row: Any) -> str:
         return clipped(getattr(row, field))
@@ -42,7 +37,6 @@ def text_column(field: str, label: Any) -> Callable[..., str]:
 
 
 def relative_time(at: datetime | None, now_us: int | None = None) -> str:
-    """Renders "5 min ago" or "in 2 h", with the exact time as a tooltip."""
     if at is None:
         return EMPTY
     text = relative_text(from_datetime(at), process_now_us() if now_us is None else now_us)
@@ -55,8 +49,6 @@ def exact_time(at: datetime) -> str:
 
 
 class _UtcTime(datetime):
-    """A time that Django's templates do not convert to the current time zone."""
-
     convert_to_local_time = False
 
 
@@ -90,7 +82,6 @@ def shortened(text: str, characters: int) -> str:
 
 
 def clipped(text: object) -> SafeString:
-    """Renders text on one line that ends in an ellipsis if it is too wide. The tooltip has the whole text."""
     if text is None or text == "":
         return SafeString(EMPTY)
     return format_html('<span class="orbit-truncate orbit-clip" title="{0}">{0}</span>', text)
@@ -102,7 +93,6 @@ def badge(tone: str, label: object) -> SafeString:
 
 
 def two_lines(first: str | None, second: str | None) -> SafeString:
-    """Renders a clipped value with a smaller, optional line below it."""
     lines = format_html('<span class="orbit-line-main">{}</span>', clipped(first))
     if second:
         lines += format_html('<span class="orbit-line-more">{}</span>', clipped(second))

@@ -19,14 +19,12 @@ _FORM_FIELD: Final = re.compile(r"(<textarea\b.*?</textarea>|<input\b[^>]*>)", r
 
 
 def escape_controls(text: str) -> str:
-    r"""Replaces each such character with `\uXXXX`. Inside a JSON string, the escape has the same meaning."""
     return _CHARACTER.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
 
 
 def escape_page(html: str) -> str:
     """Escapes everything but form fields, whose values must be submitted unchanged."""
     parts = _FORM_FIELD.split(html)
-    # `split` keeps the form fields, at the odd positions.
     parts[::2] = [escape_controls(between_fields) for between_fields in parts[::2]]
     return "".join(parts)
 

@@ -8,7 +8,6 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.models import Task
 
-# By the label of a model, or of its whole app.
 _LISTS: Final = {
     "tasks_app.application": _("An application is a tenant with its own namespaces and quotas."),
     "tasks_app.attempt": _("An attempt is recorded each time a worker starts a task."),
@@ -49,7 +48,7 @@ _LISTS: Final = {
     ),
     "lifecycle_app": _("This list is used only by the lifecycle app, which manages storage nodes."),
 }
-# By the query string of a tab of the task list. `question` is the parameter of the "Condition" filter.
+# By the query string of a tab of the task list.
 _TASK_TABS: Final = {
     "state__exact=SCHEDULED": _("Tasks appear here while they wait for a set time, a retry, a signal or child tasks."),
     "question=retrying": _("Tasks appear here between a failed attempt and their next retry."),
@@ -64,10 +63,7 @@ _TASK_TABS: Final = {
 
 
 def explanation(model: type[Model], filters: Sequence[str]) -> str:
-    """Returns the text for an empty list. `filters` are its "name=value" pairs.
-
-    Returns "" for filters other than a tab of the task list, because they may hide rows.
-    """
+    """Returns "" for filters other than a tab of the task list, because they may hide rows."""
     if not filters:
         return str(_LISTS.get(model._meta.label_lower) or _LISTS.get(model._meta.app_label) or "")
     return str(_TASK_TABS.get("&".join(filters), "")) if model is Task else ""

@@ -82,7 +82,6 @@ MESSAGES: Final = (
     gettext_noop("is not valid JSON (line %(line)s, column %(column)s): %(fault)s"),
     gettext_noop("must be a single JSON value with nothing after it"),
 )
-# The most common faults that Python's JSON parser reports.
 _JSON_FAULTS: Final = (
     gettext_noop("Expecting value"),
     gettext_noop("Expecting property name enclosed in double quotes"),
@@ -91,7 +90,6 @@ _JSON_FAULTS: Final = (
     gettext_noop("Unterminated string starting at"),
     gettext_noop("Invalid control character at"),
 )
-# A regular expression for each message, in which each `%(name)s` has become a group with that name.
 _PATTERNS: Final = {
     sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in MESSAGES
 }
@@ -108,7 +106,6 @@ def explain(error: OrbitError) -> str:
 
 
 def translate(message: str) -> str:
-    """Translates a domain error message, or returns it unchanged if it has no translation."""
     translation = gettext(message)
     if translation != message:
         return translation

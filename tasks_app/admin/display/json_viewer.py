@@ -43,11 +43,9 @@ def excerpt(text: str | None, characters: int, address: str) -> Excerpt | None:
 def pretty_print(text: str) -> str:
     parts: list[str] = []
     depth = 0
-    # The empty strings give the first token a predecessor, and the last one a successor.
     for previous, piece in pairwise(["", *TOKEN.findall(text), ""]):
         has_opened, closes = previous in ("{", "["), piece in ("}", "]")
         depth += has_opened - closes
-        # An empty object or array stays on one line.
         if previous == "," or has_opened != closes:
             parts.append("\n" + _INDENT * depth)
         parts.append(": " if piece == ":" else piece)

@@ -19,7 +19,6 @@ def object_id(queue_id: str, key: str) -> str:
 
 
 def parse_object_id(text: str) -> tuple[str, str] | None:
-    """Returns the queue ID and the key, or None if `text` is not the ID of a valid key."""
     queue_id, _separator, encoded = text.partition("-")
     try:
         key = bytes.fromhex(encoded).decode()

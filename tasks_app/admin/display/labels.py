@@ -15,7 +15,6 @@ from tasks_app.states import TaskState
 
 # The state SCHEDULED also covers tasks that wait for a signal, child tasks or the end of a sleep.
 _SCHEDULED: Final = gettext_noop("Scheduled or waiting")
-# Singular and plural, by model name.
 MODELS: Final = {
     "attempt": (gettext_noop("attempt"), gettext_noop("Attempts")),  # "attempts" is a task's number of attempts
     "auditentry": (gettext_noop("audit log entry"), gettext_noop("audit log")),
@@ -29,7 +28,6 @@ MODELS: Final = {
     "recoveryrun": (gettext_noop("recovery run"), gettext_noop("recovery runs")),
     "workersession": (gettext_noop("worker"), gettext_noop("workers")),
 }
-# By field name, in any model. Other fields keep the name that Django derives.
 FIELDS: Final = {
     "actions": gettext_noop("permissions"),
     "actor_kind": gettext_noop("actor type"),
@@ -99,7 +97,6 @@ FIELDS: Final = {
     "yieldable": gettext_noop("can yield"),
     "yields": gettext_noop("times yielded"),
 }
-# By model name and field name, then by stored value. The numbers are those of `Lane` and `Steps` in `states.py`.
 CHOICES: Final[dict[tuple[str | None, str], dict[Any, str]]] = {
     ("auditentry", "actor_kind"): {
         "USER": gettext_noop("User"),
@@ -138,7 +135,6 @@ def state_label(state: TaskState) -> Promise:
 
 
 def apply_labels(model: type[models.Model]) -> None:
-    """Replaces the names of a model, its fields and their choices with translatable labels, in its `_meta`."""
     meta = model._meta
     # Django's default plural appends "s" to the translated singular, which is wrong in other languages.
     declared_plural = meta.original_attrs.get("verbose_name_plural") or f"{meta.verbose_name_raw}s"
@@ -155,13 +151,11 @@ def apply_labels(model: type[models.Model]) -> None:
 
 
 def _object_name(row: models.Model) -> str:
-    """Replaces Django's default name for an object, such as "AuditEntry object (7)"."""
     return f"{capfirst(row._meta.verbose_name)} {row.pk}"
 
 
 def _label(declared: object, replacement: str | None) -> Any:
-    """Returns a lazily translated `replacement`, or else the declared name with "id" in capitals."""
-    if isinstance(declared, Promise) and replacement is None:  # The model's own name is already translatable.
+    if isinstance(declared, Promise) and replacement is None:
         return declared
     return _translate_lazy(declared, replacement or re.sub(r"\bid(s?)$", r"ID\1", str(declared)))
 

@@ -8,7 +8,7 @@ from uuid import UUID
 # groups gives the number without the mark.
 _MARKED_DECIMAL: Final = re.compile(r"(-?[\d.]+)(?:E-0|(E[+-])000(\d+))")
 _UUID_DIGITS: Final = re.compile(r'"[0-9a-f]{32}"')
-_TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})  # shown as the bare value
+_TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})
 
 
 def unmarked(tokens: list[str]) -> list[str]:
@@ -40,7 +40,6 @@ def _value_in(tokens: list[str]) -> list[str] | None:
 
 
 def _celery_value(kind: str, value: list[str]) -> list[str]:
-    # Celery's own types look as they do in a Django task's call. One that a project has registered keeps its name.
     match value:
         case ["{", '"hex"', ":", digits, "}"] if kind == "uuid" and _UUID_DIGITS.fullmatch(digits):
             return [f'"{UUID(digits[1:-1])}"']

@@ -1,4 +1,4 @@
-"""Defines the actions of the admin site. An action has a permission, a form and a function that calls the domain."""
+"""Defines the actions of the admin site."""
 
 import uuid
 from collections.abc import Callable, Mapping
@@ -26,13 +26,11 @@ LIST_FILTERS: Final = "_changelist_filters"  # Django's parameter for the query 
 
 
 def with_list_filters(address: str, query: str) -> str:
-    """Adds a list's query string to the address, so that the operator can return to that list after an action."""
     separator = "&" if "?" in address else "?"
     return f"{address}{separator}{urlencode({LIST_FILTERS: query})}" if query else address
 
 
 def operator_of_request(request: HttpRequest) -> Operator:
-    """Returns the user of a request, with their current permissions."""
     request_id = structlog.contextvars.get_contextvars().get("request_id")
     user: Any = request.user
     if isinstance(user, ProjectUser):
@@ -48,12 +46,12 @@ class ActionForm(forms.Form):
     """
 
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
-    domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
-    side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
-    # Other groups of fields that describe one setting. `stale_forms.py` merges concurrent edits by group, not by field.
+    domain_fields: ClassVar[Mapping[str, str]] = {}
+    side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    # Other groups of fields that describe one setting.
     edited_together: ClassVar[tuple[tuple[str, ...], ...]] = ()
-    advanced: ClassVar[tuple[str, ...]] = ()  # fields in a collapsed section at the end
-    submit_label: ClassVar[StrOrPromise | None] = None  # the text of the button; by default, the action's title
+    advanced: ClassVar[tuple[str, ...]] = ()
+    submit_label: ClassVar[StrOrPromise | None] = None
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
@@ -86,7 +84,6 @@ class ActionForm(forms.Form):
         return list(rows.values())
 
     def add_domain_error(self, error: OrbitError) -> None:
-        """Shows the error at the visible field that it names, or above the form."""
         # An error about several fields has one part for each. A part's first detail names its field.
         for part in error.parts or [error]:
             named = str(part.details[0].get("field", "")) if part.details else ""
@@ -101,14 +98,12 @@ class ReasonForm(ActionForm):
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result to show to the operator. `secret` appears only in the response to this POST."""
-
     message: StrOrPromise
     secret: str | None = None
     document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
     is_warning: bool = False
     is_deleted: bool = False
-    address: str | None = None  # the page to show next, such as that of a new object
+    address: str | None = None
 
 
 Run = Callable[[Operator, Any, FormData], Outcome]
@@ -124,7 +119,7 @@ class AdminAction:
     name: str
     title: StrOrPromise
     effect: StrOrPromise
-    right: Enum  # the permission: a member of `Right`, or of another app's enum of permissions
+    right: Enum
     run: Run
     form: type[ActionForm] = ReasonForm
     applies_to: Callable[[Any], bool] = field(default=lambda target: True)
@@ -133,7 +128,7 @@ class AdminAction:
     is_dangerous: bool = False
     is_at_once: bool = False  # a button without a confirmation page, for an action that can be undone
     is_global: bool = False  # refused to operators who are restricted to specific applications
-    template: str = "action.html"  # in templates/orbit/; another template should extend this one
+    template: str = "action.html"
 
     def is_allowed_for(self, operator: Operator) -> bool:
         return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)
@@ -152,8 +147,6 @@ class AdminActions(list[AdminAction]):
         self._shared = shared
 
     def add(self, name: str, title: StrOrPromise, effect: StrOrPromise, **options: Any) -> Callable[[Run], Run]:
-        """Decorates the function that an action runs."""
-
         def register(run: Run) -> Run:
             self.append(AdminAction(name, title, effect, run=run, **self._shared | options))
             return run

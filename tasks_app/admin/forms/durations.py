@@ -11,7 +11,6 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.forms import fields
 
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
-# The accepted names of each unit, in English and Chinese, by its length in milliseconds.
 _UNIT_NAMES: Final = {
     7 * _UNIT_MS["d"]: "w week weeks 周",
     _UNIT_MS["d"]: "d day days 天",
@@ -38,13 +37,11 @@ def parse_ms(text: str) -> int | None:
 
 
 def short_duration(ms: int) -> str:
-    """The exact duration in the largest unit that divides it, such as `90s` or `2h`."""
     count, unit = in_largest_unit(ms)
     return f"{count}{unit}"
 
 
 def in_largest_unit(ms: int) -> tuple[int, str]:
-    """Returns the count and the name of the largest unit that divides the duration. Zero is in seconds."""
     unit = next(unit for unit, size in _UNIT_MS.items() if ms % size == 0) if ms else "s"
     return ms // _UNIT_MS[unit], unit
 
@@ -73,8 +70,6 @@ class Duration(fields.Text):
 
 
 class Seconds(fields.Integer):
-    """A number of seconds, which can also be entered with a unit."""
-
     def to_python(self, value: Any) -> int | None:
         ms = parse_ms(str(value))
         if ms is None or ms % _UNIT_MS["s"]:

@@ -28,8 +28,6 @@ class Text(forms.CharField):
 
 
 class Name(Text):
-    """The name of an application, a namespace or a queue."""
-
     def __init__(self, **options: Any) -> None:
         super().__init__(max_length=NAME_LENGTH_MAX, **options)
 

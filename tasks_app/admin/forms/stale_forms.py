@@ -17,7 +17,6 @@ from tasks_app.admin.forms.actions import ActionForm, FormData
 
 
 def shown_values(form: ActionForm) -> str:
-    """Returns the value of `shown` for an unbound form."""
     return " ".join(_digest(field) for field in form.visible_fields())
 
 
@@ -34,7 +33,6 @@ def edits_in(stale: ActionForm) -> FormData:
 
 
 def mark_conflicts(merged: ActionForm, *, stale: ActionForm, current: ActionForm) -> None:
-    """Shows the other person's value at each field in which saving `merged` would replace it."""
     for name in _differing_from_shown(current, stale):
         if _digest(merged[name]) != _digest(current[name]):
             notice = _("Somebody else changed this. If you save, you replace their value:")

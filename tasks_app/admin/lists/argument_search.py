@@ -24,8 +24,8 @@ _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 _QUOTED: Final = re.compile(r"""(["'])(.*)\1""")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CONSTANTS: Final = {"true": "true", "false": "false", "null": "null", "none": "null"}
-_STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'  # a JSON string
-_PLAIN: Final = r'[^"\[\]\{\}]*'  # text without strings and brackets
+_STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'
+_PLAIN: Final = r'[^"\[\]\{\}]*'
 # The start of the object in which Orbit or Celery wraps a value that JSON lacks, such as a UUID.
 _TYPE_MARK: Final = r'\{\s*(?:"\$orbit\.typed"|"__type__"\s*:\s*"[^"]*"\s*,\s*"__value__")\s*:\s*'
 
@@ -44,9 +44,8 @@ def has_argument(term: str) -> Q:
     named = _NAMED.fullmatch(term)
     literals = _literals(named[2] if named else term)
     value = _value_pattern(literals)
-    others = _balanced(_DEPTH_MAX)  # skips the arguments before the one that matches
+    others = _balanced(_DEPTH_MAX)
     name = _any_of(_strings(named[1])) if named else _STRING
-    # An object, from its opening brace to the end of the member that matches.
     member = rf"\{{{others}{name}\s*:\s*{value}[,\}}]"
     in_call = rf'"kwargs"\s*:\s*{member}'
     in_other = member
@@ -57,7 +56,7 @@ def has_argument(term: str) -> Q:
     is_call = Q(payload__contains='"args"') & Q(payload__contains='"kwargs"')
     # This cheaper condition spares most payloads the patterns.
     has_text = Q(*(("payload__contains", literal) for literal in literals), _connector=Q.OR)
-    earlier_members = _balanced(_DEPTH_MAX + 1)  # skips the members of the payload before `args` or `kwargs`
+    earlier_members = _balanced(_DEPTH_MAX + 1)
     matches_call = _starts_with(rf"\{{{earlier_members}(?:{in_call})")
     matches_other = ~is_call & _starts_with(in_other)
     return has_text & HAS_SHOWN_PAYLOAD & (matches_call | matches_other)
@@ -88,7 +87,6 @@ def _value_pattern(literals: list[str]) -> str:
 
 
 def _balanced(depth: int) -> str:
-    """Returns a pattern for JSON text that closes every string, array and object that it opens."""
     nested = rf"|[\[\{{]{_balanced(depth - 1)}[\]\}}]" if depth else ""
     return f"{_PLAIN}(?:(?:{_STRING}{nested}){_PLAIN})*"
 

@@ -37,14 +37,13 @@ def download(rows: Iterable[Row], columns: Sequence[str], *, name: str, file_for
 
 
 def _csv_lines(rows: Iterable[Row], columns: Sequence[str]) -> Iterator[str]:
-    writer = csv.writer(SimpleNamespace(write=lambda line: line))  # `writerow` returns what `write` returns.
+    writer = csv.writer(SimpleNamespace(write=lambda line: line))
     yield _BYTE_ORDER_MARK + writer.writerow(columns)
     for row in rows:
         yield writer.writerow([_cell(row[name]) for name in columns])
 
 
 def _cell(value: Any) -> Any:
-    """Formats a CSV cell. Text that a spreadsheet would run as a formula gets an apostrophe before it."""
     if isinstance(value, datetime):
         return value.isoformat()
     if not isinstance(value, str):

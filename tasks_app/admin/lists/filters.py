@@ -1,4 +1,4 @@
-"""Base classes of list filters, and the filters that several lists share. Every filter is a URL parameter."""
+"""Base classes of list filters, and the filters that several lists share."""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -43,12 +43,11 @@ def reject(request: HttpRequest, message: str) -> Q:
     """Shows an error and matches nothing. Ignoring an invalid filter would widen a bulk action or an export."""
     scan = scan_of(request)
     scan.errors.append(message)
-    scan.is_indexed = True  # Nothing can match, so the list has nothing to scan.
+    scan.is_indexed = True
     return Q(pk__in=[])
 
 
 def within_keys(request: HttpRequest, key_range: Q) -> Q:
-    """Returns a condition on the primary key, and limits the list's scan to it."""
     scan_of(request).key_range &= key_range
     return key_range
 
@@ -80,8 +79,6 @@ class ConditionFilter(PlainLabel, DropdownFilter):
 
 
 class NameFilter(PlainLabel, TextFilter):
-    """A text field. Subclasses turn its content into a condition."""
-
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         name = (self.value() or "").strip()
         return queryset.filter(self.condition(request, name)) if name else queryset
@@ -91,7 +88,6 @@ class NameFilter(PlainLabel, TextFilter):
 
 
 def parse_time(text: str) -> int | None:
-    """Reads an ISO 8601 date or time as microseconds. Without an offset, it is in the site's time zone."""
     try:
         moment = datetime.fromisoformat(text.strip())
     except ValueError:
@@ -124,13 +120,11 @@ _sessions_of: Callable[[str, list[str]], list[str]] | None = None
 
 
 def register_session_lookup(lookup: Callable[[str, list[str]], list[str]]) -> None:
-    """Lets `workers_app` supply `lookup(worker_name, namespace_ids) -> session IDs` for `sessions_named`."""
     global _sessions_of
     _sessions_of = lookup
 
 
 def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
-    """Returns the session IDs of the workers with this name, in the namespaces that the user may see."""
     return [] if _sessions_of is None else _sessions_of(worker_name, namespace_ids(request))
 
 
@@ -186,7 +180,7 @@ class DeletedFilter(admin.SimpleListFilter):
 
     def choices(self, changelist: Any) -> Iterator[Any]:
         default, *others = super().choices(changelist)
-        yield {**default, "display": _("No")}  # Django calls it "All".
+        yield {**default, "display": _("No")}
         yield from others
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -196,11 +190,9 @@ class DeletedFilter(admin.SimpleListFilter):
 
 
 class UnresponsiveFilter(OnlyFilter):
-    """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one."""
-
     title = _("Unresponsive")
     parameter_name = "silent"
-    heartbeat: str  # the column with the time of the last heartbeat
+    heartbeat: str
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         return queryset.filter(self.condition, **{f"{self.heartbeat}__lt": seconds_ago(SILENT_NODE_SECONDS)})

@@ -31,7 +31,6 @@ class _CeleryHeaders(Transform):
     lookup_name = "celery_headers"
 
     def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
-        # The part begins at MESSAGE_MARK, and ends where the member `properties` follows the headers.
         rest = Substr(self.lhs, StrIndex(self.lhs, Value(MESSAGE_MARK)))
         headers = Substr(rest, 1, StrIndex(rest, Value('},"properties":{')))
         return compiler.compile(headers.resolve_expression(compiler.query))
@@ -42,7 +41,6 @@ class _Unspaced(Transform):
     template = "REPLACE(REPLACE(REPLACE(REPLACE(%(expressions)s, ' ', ''), '\t', ''), '\r', ''), '\n', '')"
 
 
-# These allow lookups such as `payload__celery_headers__contains`, `payload__lower__…` and `payload__unspaced__…`.
 LongTextField.register_lookup(_CeleryHeaders)
 LongTextField.register_lookup(Lower)
 LongTextField.register_lookup(_Unspaced)
@@ -98,10 +96,7 @@ def _in_any_spelling(lookup: str, text: str) -> Q:
 
 
 def spellings_of(text: str) -> list[str]:
-    """Returns the ways in which `text` can be written in a JSON document.
-
-    It may be a piece of the document itself, or be inside one of its strings, where quotes are escaped.
-    """
+    """The text may be a piece of the document itself, or be inside one of its strings, where quotes are escaped."""
     spellings: set[str] = set()
     for plain in (text, json.dumps(text, ensure_ascii=False)[1:-1]):
         escaped = re.sub(r"[^\x00-\x7e]+", lambda letters: json.dumps(letters[0])[1:-1], plain)

@@ -1,8 +1,7 @@
 """Pages through lists of any length by key, without COUNT or a growing OFFSET.
 
 A page is a range of keys, so its URL can be shared, and new rows do not shift it. Django calls `get_queryset`, in which
-the filters and the search fill in the `Scan`, and then `get_results`, which reads one window. Exports and bulk actions
-use `batches`, which reads every window.
+the filters and the search fill in the `Scan`, and then `get_results`, which reads one window.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -29,12 +28,12 @@ from tasks_app.fields import AsciiField
 from tasks_app.ids import is_id
 from tasks_app.instants import US_PER_MS
 
-AFTER: Final = "_after"  # the page starts after this key
-BEFORE: Final = "_before"  # the page ends before this key
-OLDEST: Final = "_oldest"  # "1" lists the oldest rows first
-SEARCH_MODE: Final = "_by"  # how to interpret the search term (see `search.py`)
+AFTER: Final = "_after"
+BEFORE: Final = "_before"
+OLDEST: Final = "_oldest"
+SEARCH_MODE: Final = "_by"
 SCANNED_ROWS_MAX: Final = 20_000
-CANDIDATES_MAX: Final = 5_000  # the most rows that a page reads if its list has `Candidates`
+CANDIDATES_MAX: Final = 5_000
 BATCH_ROWS: Final = 500
 _ID_TIME_DIGITS: Final = 16  # the rest of an ID is random
 
@@ -74,10 +73,10 @@ class Scan:
     """Advice on how to query the list, set by the filters and the search of one request."""
 
     is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
-    narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
+    narrowed: Scanned | None = None  # the part of an index that has every match
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
     candidates: Candidates | None = None  # replaces the scan
-    search_mode: str | None = None  # the name of the way in which the search term was interpreted
+    search_mode: str | None = None
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
     # Some searches are cheaper if their condition knows the window's range of keys. Such a search sets
     # `search_in_range`. Each window applies it to `unsearched`, which are the filtered rows without the search.
@@ -86,13 +85,11 @@ class Scan:
     # The search modes that can find old rows without a scan, each with its own advice and matches.
     shortcuts: list[tuple[Scan, QuerySet[Any]]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # limits that the page must state
-    errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
+    errors: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class _Page:
-    """The rows of one page, in the order in which they were read."""
-
     rows: list[Any]
     resume_at: Any  # the cursor for reading on in the same direction; None at the end of the list
     scanned_rows: int | None = None  # how many rows were examined, if that limit ended the page before it was full
@@ -104,7 +101,6 @@ def scan_of(request: HttpRequest) -> Scan:
 
 
 def mark_indexed(request: HttpRequest) -> None:
-    """Declares that an index finds the rows of this request's list."""
     scan_of(request).is_indexed = True
 
 
@@ -125,8 +121,8 @@ class KeysetChangeList(ChangeList):
     continue_address: str | None = None
     scanned_rows: int | None = None
     _chosen_mode: str | None = None
-    early_modes: Sequence[tuple[Any, str]] = ()  # the label and link of each mode with matches beyond the scanned rows
-    empty_search_notes: Sequence[str] = ()  # set by the task list: what a search without results has covered
+    early_modes: Sequence[tuple[Any, str]] = ()
+    empty_search_notes: Sequence[str] = ()
 
     def get_filters_params(self, params: Any = None) -> Any:
         filter_params = super().get_filters_params(params)
@@ -159,7 +155,6 @@ class KeysetChangeList(ChangeList):
         return rows
 
     def get_query_string(self, new_params: Any = None, remove: Any = None) -> str:
-        """Keeps the chosen search mode in links."""
         return str(super().get_query_string({SEARCH_MODE: self._chosen_mode, **(new_params or {})}, remove))
 
     def apply_select_related(self, qs: QuerySet[Any]) -> QuerySet[Any]:
@@ -178,7 +173,6 @@ class KeysetChangeList(ChangeList):
 
     @property
     def search_links(self) -> list[tuple[Any, str, bool]]:
-        """The label and query string of each search mode, and whether it is in use. Empty if there is no choice."""
         return [
             (label, self.get_query_string({SEARCH_MODE: name}), name == self.scan.search_mode)
             for name, label in self.scan.search_modes.items()
@@ -190,7 +184,6 @@ class KeysetChangeList(ChangeList):
 
     @cached_property
     def active_filters(self) -> list[tuple[Any, Any, str]]:
-        """The title and value of each filter in the URL, and the query string without it."""
         specs = {name: spec for spec in self.filter_specs for name in spec.expected_parameters()}
         active = []
         for name, values in self.get_filters_params().items():
@@ -246,14 +239,12 @@ class KeysetChangeList(ChangeList):
         self.paginator = self.model_admin.get_paginator(request, rows, self.list_per_page)
 
     def _read_page(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> _Page:
-        """Reads the matches after the cursor, until the page is full or the window ends."""
         size, key = self.list_per_page, self.model_admin.keyset
         # Usually all candidates match, so the first try takes only one more than a page. Without candidates, `_window`
         # ignores the count.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidate_count in candidate_counts:
             matches, boundary = self._window(request, self.scan, self.queryset, cursor, candidate_count, ascending)
-            # The extra row reveals whether another page follows.
             rows = list(self.model_admin.page_rows(request, matches)[: size + 1])
             if len(rows) > size:
                 return _Page(rows[:size], resume_at=getattr(rows[size - 1], key))
@@ -279,7 +270,6 @@ class KeysetChangeList(ChangeList):
         return list(self.model_admin.page_rows(request, in_order))
 
     def _set_page_links(self, rows: list[Any], cursor: Any, resume_at: Any, *, backwards: bool) -> None:
-        # `rows` are in the order in which they are shown.
         key = self.model_admin.keyset
         if backwards:
             next_cursor = getattr(rows[-1], key) if rows else None
@@ -346,7 +336,6 @@ class KeysetChangeList(ChangeList):
         return using_index(rows.filter(scope, window).order_by(order), index), boundary
 
     def _cursor(self, request: HttpRequest, name: str) -> Any | None:
-        """Returns the key in the URL parameter `name`, if any. Raises IncorrectLookupParameters if it is invalid."""
         text = request.GET.get(name)
         if not text:
             return None
@@ -362,14 +351,11 @@ class KeysetChangeList(ChangeList):
 
 
 class UnpagedChangeList(KeysetChangeList):
-    """The search and filters of a list, for exports and bulk actions. They cover all matches, so no page is loaded."""
-
     def get_results(self, request: HttpRequest) -> None:
         self.result_list = []
 
 
 def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
-    """Returns the key at which a scan of `SCANNED_ROWS_MAX` rows ends, or None if there are fewer rows."""
     order, up_to = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
     rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
     keys = rows.order_by(order).values_list(key, flat=True)
@@ -388,7 +374,6 @@ def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool)
 
 
 def _creation_time(key: Any, now_us: int) -> str | None:
-    """Describes when a row was created, if its key contains the time."""
     # In a UUIDv7, the first 12 hex digits are the time in milliseconds, and the next one is the version.
     is_uuid7 = is_id(key) and key[12] == "7"
     return relative_text(int(key[:12], 16) * US_PER_MS, now_us) if is_uuid7 else None
@@ -414,7 +399,6 @@ def _lookup_title(model: Any, lookup: str) -> str:
 
 
 def _parse_lookup(model: Any, lookup: str) -> tuple[Any | None, str]:
-    """Splits a lookup into its field and its operator. The field is None if either is unknown."""
     path, _separator, operator = lookup.rpartition("__")
     if operator not in _COMPARISONS | _TEXT_LOOKUPS:
         path, operator = lookup, "exact"

@@ -19,7 +19,7 @@ from tasks_app.fields import AsciiField, as_ascii
 
 ALL_MODES: Final = "all"
 INLINE_MAX: Final = 5_000
-SPAN_ROWS_MAX: Final = 50_000  # the most rows that `span_of` reads
+SPAN_ROWS_MAX: Final = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +27,10 @@ class Match:
     """The rows that a search finds. `in_range` is a cheaper form of `condition` for one range of primary keys."""
 
     condition: Q
-    is_indexed: bool = False  # an index finds all matches, so the list need not scan
+    is_indexed: bool = False
     in_range: RangeCondition | None = None
-    key_range: Q = field(default_factory=Q)  # no match is outside this range of primary keys
-    candidates: Candidates | None = None  # supplies the keys of possible matches, page by page
+    key_range: Q = field(default_factory=Q)
+    candidates: Candidates | None = None
     is_final: bool = False  # the term can mean nothing else, so other modes are left out
 
     @property
@@ -49,13 +49,11 @@ class SearchMode:
 
 
 class SearchMixin:
-    """Replaces Django's search in `OrbitModelAdmin`."""
-
     model: Any
     get_queryset: Callable[[HttpRequest], QuerySet[Any]]
     search_fields: Any  # "=name" matches the whole value and "^name" a prefix. Both are case-sensitive.
-    unindexed_search: tuple[str, ...] = ()  # the `search_fields` that have no index
-    indexed_search_label: Any = None  # describes `indexed_conditions`; by default, the names of the indexed fields
+    unindexed_search: tuple[str, ...] = ()
+    indexed_search_label: Any = None
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
@@ -77,7 +75,7 @@ class SearchMixin:
                     break
                 matches[mode.name] = match
         if not matches:
-            scan.is_indexed = True  # The list has nothing to scan.
+            scan.is_indexed = True
             return queryset.none(), False
         for name, match in matches.items():
             if len(matches) > 1 and match.has_shortcut:
@@ -93,7 +91,6 @@ class SearchMixin:
         return modes
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Returns conditions that an index can answer. A row matches if it meets any of them."""
         return self._conditions(self._indexed_fields(), term)
 
     def _find_indexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
@@ -111,7 +108,6 @@ class SearchMixin:
         return " / ".join(str(capfirst(column.verbose_name)) for column in fields)
 
     def _conditions(self, search_fields: Sequence[str], term: str) -> list[Q]:
-        """Returns a condition for each search field that can store the term. Field names begin with "=" or "^"."""
         conditions = []
         for search_field in search_fields:
             kind, path = search_field[0], search_field[1:]
@@ -141,7 +137,6 @@ def _any_of(matches: Sequence[Match]) -> Match:
 
 
 def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Copies the match's advice into the scan, and returns its rows."""
     if match.is_indexed:
         # The match lists its primary keys. That beats the index range or candidates that a filter has set.
         scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
@@ -192,6 +187,5 @@ def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
 
 
 def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:
-    """Returns one column of all rows, or None if there are more than `INLINE_MAX`."""
     values = list(rows.order_by().values_list(column, flat=True)[: INLINE_MAX + 1])
     return values if len(values) <= INLINE_MAX else None

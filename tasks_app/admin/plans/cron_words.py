@@ -11,18 +11,16 @@ from django.utils.translation import ngettext
 
 from tasks_app.shared.cron import standard_form
 
-_DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # cron's week begins on Sunday
+_DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))
 _NTH_WEEKDAY: Final = re.compile(r"(\w+)(?:L|#0*([1-5]))")
-HOURS_MAX: Final = 9  # A range with more hours is not expanded.
+HOURS_MAX: Final = 9
 _DAY_NAMES: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 
 
 def in_words(expression: str) -> str:
-    """Describes a valid expression, such as "at 03:00, every day"."""
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
-    # With a single minute, a few hours read best as times of day, such as "at 09:30, 13:30".
     hour = _expand_hours(hour) if minute.isdecimal() else hour
     parts = _days(day, weekday)
     if month != "*":
@@ -51,7 +49,6 @@ def _days_of_month(field: str) -> list[str]:
 
 
 def _days_of_week(field: str) -> list[str]:
-    """Describes plain weekdays together, and each term such as `5L` (the last Friday) or `1#2` by itself."""
     terms = field.split(",")
     plain = ",".join(term for term in terms if not _NTH_WEEKDAY.fullmatch(term))
     weekdays = _("weekdays (Monday to Friday)") if plain in ("1-5", "MON-FRI") else _named(plain, _DAY_NAMES, _DAYS)
@@ -101,12 +98,10 @@ def _uneven_step_as_list(field: str, size: int) -> str:
 
 
 def _expand_hours(hour: str) -> str:
-    """Expands short ranges of hours: `9-17/4` is 9, 13 and 17 o'clock. Returns any other field unchanged."""
     hours: list[int] = []
     for piece in hour.split(","):
         ends, _slash, step = piece.partition("/")
         first, dash, last = ends.partition("-")
-        # A single hour counts as a range of one. `9/4` has no end, and is left as it is.
         is_range = last.isdecimal() if dash else not step
         if not (is_range and first.isdecimal() and (step or "1").isdecimal()):
             return hour

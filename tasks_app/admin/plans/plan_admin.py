@@ -100,7 +100,7 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
 def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     principal = allowed(operator, Right.OPERATE_PLAN, plan)
     accepted = trigger(principal, plan.plan_id, key=data["key"], actor=operator.actor)
-    if accepted.has_joined:  # The receipt is that of an existing task.
+    if accepted.has_joined:
         message = _("No task was created, because task %(task)s has the same unique key and is unfinished.")
         return Outcome(message % {"task": accepted.receipt.task_id}, is_warning=True)
     return Outcome(_("Task %(task)s was submitted.") % {"task": accepted.receipt.task_id})
@@ -159,7 +159,6 @@ class PlanAdmin(CreatingAdmin):
         css = {"all": ("orbit/plans.css",)}
 
     def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
-        # The edit form also gets the request, because its fields depend on the operator.
         if action.form is plan_forms.EditPlanForm:
             return plan_forms.EditPlanForm(request=request, **arguments)
         return super().build_form(request, action, **arguments)
@@ -175,7 +174,6 @@ class PlanAdmin(CreatingAdmin):
         return TemplateResponse(request, "orbit/plan_times.html", {"preview": preview(request.GET, plan)})
 
     def complete(self, rows: list[Any]) -> None:
-        """Sets `active_schedule` on each plan of a list's page. It is None if the schedule cannot be read."""
         active = PlanVersion.objects.filter(plan__in=rows, version=F("plan__active_version"))
         texts = dict(active.values_list("plan_id", "definition"))
         for plan in rows:
@@ -190,7 +188,7 @@ class PlanAdmin(CreatingAdmin):
         tone, label = ("warning", _("Paused")) if plan.paused else ("success", _("Active"))
         if plan.deleted_at is not None:
             tone, label = "neutral", _("Deleted")
-        elif plan.removed:  # The code that declared the plan no longer does.
+        elif plan.removed:
             tone, label = "neutral", _("Removed")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
@@ -226,7 +224,7 @@ class PlanAdmin(CreatingAdmin):
             "definition": definition,
             "is_schedule_valid": schedule is not None,
             "preview": {"upcoming": upcoming},
-            "blocked": view.blocked,  # why the plan fires nothing although it is not paused, or None
+            "blocked": view.blocked,
             "runs": _runs(firings[:FIRINGS_SHOWN_MAX]),
             "has_older_runs": len(firings) > FIRINGS_SHOWN_MAX,
             **({} if definition is None else _settings(definition, operator)),
@@ -234,7 +232,6 @@ class PlanAdmin(CreatingAdmin):
 
 
 def _schedule_of(definition: PlanDefinition | None) -> Schedule | None:
-    """Returns the schedule, or None if the definition is unreadable or names a time zone that this server lacks."""
     try:
         return None if definition is None else definition.timing().schedule
     except BadSchedule:
@@ -261,7 +258,6 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
 
 
 def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str | None]]:
-    """Returns each firing with the state of its task, if that exists, and the reason for its refusal."""
     task_ids = [firing.task_id for firing in firings if firing.task_id]
     badge_columns = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
     tasks = list(Task.objects.filter(pk__in=task_ids).only(*badge_columns))

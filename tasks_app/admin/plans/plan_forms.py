@@ -43,7 +43,6 @@ MISFIRE_LABELS: Final = {
     Misfire.SKIP.value: _("Skip them all"),
     Misfire.CATCH_UP.value: _("Catch up, to a limit"),
 }
-# Members of a plan's task that have a form field of the same name.
 _TASK_MEMBERS: Final = (
     *("handler", "handler_version", "payload_version", "priority", "resource_key", "fairness_key"),
     *("unique_key", "delay_ms", "expires_in_ms", "attempt_timeout_ms"),
@@ -53,8 +52,6 @@ _PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "pay
 
 
 class PlanForm(ScheduleForm, ActionForm):
-    """The fields that adding and editing a plan share: its schedule, its task and its rules."""
-
     request: HttpRequest
     # In a merge of concurrent edits, one operator's cron expression must not get the other's time zone.
     edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
@@ -64,7 +61,7 @@ class PlanForm(ScheduleForm, ActionForm):
         "task.retry.max_attempts": "max_attempts",
     }
 
-    queue: forms.Field = fields.Select()  # `prepare` replaces it with a choice among the operator's queues.
+    queue: forms.Field = fields.Select()
     handler = fields.Name(label=_("Handler"), help_text=_("The name under which a worker registers the function."))
     handler_version = fields.Name(
         label=_("Handler version"), required=False, help_text=_("Needed only if the handler has several versions.")
@@ -134,7 +131,7 @@ class PlanForm(ScheduleForm, ActionForm):
         known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         if self.target is not None:
             known = known.filter(namespace_id=self.target.namespace_id)
-        self.suggestions = suggest_handlers(self.fields["handler"], known)  # The template offers these names.
+        self.suggestions = suggest_handlers(self.fields["handler"], known)
 
     def clean(self) -> None:
         super().clean()
@@ -148,7 +145,6 @@ class PlanForm(ScheduleForm, ActionForm):
             check_priority(data.get("priority"), queue.namespace)
 
     def _check_celery_message(self) -> None:
-        """Refuses a Celery handler without a Celery message, unless an existing plan keeps its call unchanged."""
         data = self.cleaned_data
         if "payload" not in data or not lacks_celery_message(data.get("handler_version"), data["payload"]):
             return
@@ -164,8 +160,6 @@ class PlanForm(ScheduleForm, ActionForm):
         else:
             message = _("Enter one of the handler's versions: %(versions)s.")
             self.add_error("handler_version", message % {"versions": ", ".join(versions)})
-
-    # -- For the template
 
     def task_fields(self) -> list[forms.BoundField]:
         return self._present("name", "queue", "handler", "handler_version", "payload")
@@ -211,7 +205,7 @@ class EditPlanForm(PlanForm):
         queue_field: Any = self.fields["queue"]
         queue_field.queryset = queue_field.queryset.filter(namespace_id=self.target.namespace_id)
         definition = plans.active_definition(self.target)
-        if definition is None:  # The stored definition is unreadable, so the form starts empty.
+        if definition is None:
             return
         current = values_of(definition)
         if definition.task.retry.mode == RetryMode.ON_REQUEST:
@@ -223,7 +217,6 @@ class EditPlanForm(PlanForm):
 
 
 def values_of(definition: PlanDefinition) -> FormData:
-    """Returns the definition as form values, in the same shape as a form's `cleaned_data`."""
     task = definition.task
     return {
         "kind": CRON if definition.interval_ms is None else INTERVAL,
@@ -241,7 +234,6 @@ def values_of(definition: PlanDefinition) -> FormData:
 
 
 def definition_of(data: FormData, current: PlanDefinition | None = None) -> PlanDefinition:
-    """Builds a definition from a form's values. In an edit, `current` supplies whatever the form does not show."""
     if current is not None:
         before = values_of(current)
         data = {name: data.get(name, value) for name, value in before.items()}
@@ -260,7 +252,6 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
 
 
 def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
-    """Returns the members of the plan's task, except its payload. Backoff, tags and sequence come from `current`."""
     retry = None
     if data["max_attempts"] is not None:
         backoff = {} if current is None else _backoff_of(current)
@@ -276,7 +267,6 @@ def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
 
 
 def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
-    """Returns the backoff settings that the definition states explicitly, without the defaults."""
     sent = msgspec.to_builtins(definition.task.retry.sent) or {}
     return {name: sent[name] for name in sorted(sent.keys() - {"mode", "max_attempts"})}
 

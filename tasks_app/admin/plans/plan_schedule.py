@@ -36,11 +36,9 @@ _CRON_SHAPE_ERROR: Final = _("Enter five fields separated by spaces, such as 0 3
 
 @dataclass(frozen=True)
 class Upcoming:
-    """A schedule in words and its next times, in the site's time zone and, if it differs, in the schedule's."""
-
     description: str
-    timezone: str | None  # the schedule's time zone, or None if the page need not show a second one
-    times: Sequence[tuple[datetime, str | None]]  # each time, and its text in `timezone`
+    timezone: str | None
+    times: Sequence[tuple[datetime, str | None]]
 
     @classmethod
     def of(cls, schedule: Schedule, times: Iterable[int]) -> Upcoming:
@@ -70,8 +68,6 @@ def _interval_in_words(ms: int) -> str:
 
 
 class ScheduleForm(forms.Form):
-    """The fields of a schedule. Only those of the chosen `kind` are validated."""
-
     kind = fields.Radios(
         label=_("Type"),
         choices=[(CRON, _("Cron expression")), (INTERVAL, _("Fixed interval"))],
@@ -123,7 +119,6 @@ class ScheduleForm(forms.Form):
 
 
 def preview(typed: Any, plan: Plan | None = None) -> dict[str, Any]:
-    """Returns the context of `plan_times.html`: the next times of the schedule that was `typed`, or its errors."""
     form = ScheduleForm(typed)
     if not form.is_valid():
         # The preview is shown while the operator types, so a field that is still empty is no error yet.

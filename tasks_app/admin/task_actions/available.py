@@ -1,4 +1,4 @@
-"""All actions on one task, in the order of their buttons, and what the task pages need to know about them."""
+"""All actions on one task, in the order of their buttons."""
 
 from typing import Final
 

@@ -1,7 +1,6 @@
 """The list of bulk operations, and the page on which an operator follows, stops and resumes one.
 
-A large operation is stored in several rows, its *parts* (see `domain/operators/bulk.py`). These pages list only the
-first part, and show the totals of all.
+A large operation is stored in several rows, its *parts*. These pages list only the first, with the totals of all.
 """
 
 from typing import Any, Final
@@ -40,9 +39,9 @@ TITLES: Final = {
 }
 DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "RETRY": _("Run again")}
 # These calls put reasons that `bulk` stores in English into the catalog of translations.
-gettext_noop("the task had already finished")  # bulk.NOT_CANCELABLE
-gettext_noop("somebody dismissed or changed the task after it was selected")  # bulk.CHANGED
-gettext_noop("the task was resolved or changed after it was selected")  # bulk.CHANGED
+gettext_noop("the task had already finished")
+gettext_noop("somebody dismissed or changed the task after it was selected")
+gettext_noop("the task was resolved or changed after it was selected")
 
 
 @admin.register(BulkOperation)
@@ -96,10 +95,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
-        """Returns the first part of each operation that the operator may see.
-
-        A restricted operator sees their own operations, and those of the project users of their applications.
-        """
+        """Returns the first part of each operation that the operator may see."""
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
         rows = rows.filter(part=0).defer("selection", "results")
         own_applications = application_ids(request)
@@ -120,7 +116,6 @@ class BulkOperationAdmin(OrbitModelAdmin):
         return [("<str:bulk_id>/run/", self.operation_view, "tasks_app_bulk_operation")]
 
     def operation_view(self, request: HttpRequest, bulk_id: str) -> HttpResponse:
-        """GET shows the progress. POST stops or resumes the operation. Both need the permission for the action."""
         if not is_id(bulk_id):
             raise Http404
         operator = operator_of_request(request)
@@ -137,7 +132,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         context = _summary(progress) | _results_page(request, progress)
         context["list_query"] = request.GET.get(LIST_FILTERS, "")
         if not progress.remaining:
-            clear_attention_cache()  # the page stops refreshing, so the menu must have its final counts
+            clear_attention_cache()
         return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)
 
 
@@ -179,7 +174,6 @@ def _is_unattended(progress: bulk.Progress) -> bool:
 def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, Any]:
     only_refused = request.GET.get("show") == "skipped" and progress.refused > 0
     total = progress.refused if only_refused else progress.selected
-    # The paginator only does the arithmetic, so it gets a range of the right length.
     page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
     offset = page.start_index() - 1
     results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)
@@ -192,7 +186,6 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
 
 
 def _translated(result: bulk.Result | None) -> bulk.Result | None:
-    """Translates the reason why a task was skipped, which is stored in English."""
     if result is None or result.is_done:
         return result
     return bulk.Result(is_done=False, text=error_messages.translate(result.text))

@@ -50,8 +50,8 @@ from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import BulkVerb, Child, Handler, Queue, Task
 from tasks_app.states import RetryMode, Steps, TaskState
 
-FORM_TASKS_MAX: Final = 5000  # the most task IDs that a form carries
-FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
+FORM_TASKS_MAX: Final = 5000
+FORM_SECONDS_MAX: Final = 3600
 SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
@@ -69,19 +69,17 @@ _ACTIONS: Final[dict[BulkVerb, type[bulk_actions.Verb]]] = {
     BulkVerb.CANCEL: bulk_actions.Cancel,
     BulkVerb.RUN_NOW: bulk_actions.RunNow,
 }
-_CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
+_CONFIRMATION: Final = "tasks_app_bulk"
 
 
 class Selection(NamedTuple):
-    """What a confirmation page showed."""
-
     user: str
     verb: str
     key: str  # makes a form that is sent twice store one operation
     revisions: list[tuple[str, int]]  # task ID, revision
-    query: str | None = None  # the query string of a large selection
+    query: str | None = None
     rendered_at_us: int = 0
-    search_mode: str | None = None  # how the search term of a large selection was interpreted
+    search_mode: str | None = None
     listed_by: str | None = None  # the query string that a small selection was listed with
 
 
@@ -117,8 +115,6 @@ class BulkForm(forms.Form):
 
 
 class BulkSelectionPages(OrbitModelAdmin):
-    """Adds bulk actions to the task admin. The `…_selected` methods are the entries of the list's action menu."""
-
     @admin.action(description=_("Replay selected tasks"), permissions=["replay_many"])
     def replay_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
         return to_confirmation(request, "replay", chosen)
@@ -161,7 +157,6 @@ class BulkSelectionPages(OrbitModelAdmin):
         return [("bulk/<slug:action>/", self.confirm_view, _CONFIRMATION), *super().routes()]
 
     def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
-        """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
         if action.lower() not in _VERBS:
             raise Http404
         verb, operator = _VERBS[action.lower()], operator_of_request(request)
@@ -185,7 +180,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         if form.is_valid():
             try:
                 bulk_id = self._store(request, listing, selection, form)
-                if bulk_id is None:  # No task was left to cancel, so there is no operation to show.
+                if bulk_id is None:
                     return redirect(f"{self.address('changelist')}?{list_query(request)}")
                 return to_operation(request, bulk_id)
             except IdempotencyConflict:
@@ -216,9 +211,8 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _eligible(
         self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb, *, with_delayed: bool = False
     ) -> QuerySet[Task]:
-        """Returns the listed tasks that the action applies to.
-
-        Each case filters by namespace or queue, so that the query can use an index that begins with that column.
+        """Filters by namespace or queue in each case, so that the query can use an index that begins with that
+        column.
         """
         action = _ACTIONS[verb]
         # For a tag with many tasks, `in_states` may name their IDs. That speeds up the query and keeps its result.
@@ -243,10 +237,7 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
-        """Stores the confirmed operation and returns its ID, or None if `_store_cancel_by_filter` leaves out all tasks.
-
-        An operation covers at most `bulk.SELECTED_MAX` tasks, and `left_out` counts the matches beyond those.
-        """
+        """Stores the confirmed operation and returns its ID, or None if no task is left to cancel."""
         revisions, left_out = selection.revisions, 0
         if _is_large(selection):
             tasks = self._large_selection(request, listing, selection)
@@ -348,7 +339,6 @@ def _store_cancel_by_filter(
 def read_selected(
     request: HttpRequest, task_ids: list[str], *columns: str
 ) -> tuple[list[tuple[Any, ...]], list[tuple[str, str]]]:
-    """Returns a tuple of `columns` for every task, and the ID and call of the first `SAMPLES_SHOWN`."""
     first_ids = task_ids[:SAMPLES_SHOWN]
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD), among=first_ids)
     rows: list[tuple[Any, ...]] = []
@@ -407,7 +397,6 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Counts the unfinished children that are not among these tasks, except those of flows."""
     flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
     children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)
@@ -415,16 +404,14 @@ def _count_other_children(task_ids: list[str]) -> int:
 
 
 def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:
-    """Redirects from the task list's menu to the confirmation page, for the checked rows or for all that match."""
     address = reverse("admin:tasks_app_bulk", args=[action])
-    if request.POST.get("select_across") == "1":  # Django's "Select all" link was used.
+    if request.POST.get("select_across") == "1":
         return redirect(f"{address}?{request.GET.urlencode()}")
     task_ids = chosen.order_by("task_id").values_list("task_id", flat=True)
     return redirect(with_list_filters(f"{address}?task_id__in={','.join(task_ids)}", request.GET.urlencode()))
 
 
 def selected_list(model_admin: OrbitModelAdmin, request: HttpRequest) -> KeysetChangeList:
-    """Returns the task list with a confirmation page's filters and search, without a page of rows."""
     filters = request.GET.copy()
     filters.pop(LIST_FILTERS, None)
     request.GET = filters  # type: ignore[assignment]
@@ -432,7 +419,6 @@ def selected_list(model_admin: OrbitModelAdmin, request: HttpRequest) -> KeysetC
 
 
 def list_query(request: HttpRequest) -> str:
-    """Returns the query string of the task list that has led to this confirmation page."""
     query = QueryDict(request.META.get("QUERY_STRING"))
     return query.get(LIST_FILTERS, "") if "task_id__in" in query else query.urlencode()
 

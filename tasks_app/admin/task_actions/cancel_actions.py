@@ -1,7 +1,6 @@
 """Actions that cancel a task, its unfinished descendants, or both.
 
-The count of descendants stops at a limit, so it may be incomplete. UNKNOWN descendants get a note of their own, because
-they stay unfinished after a cancel.
+UNKNOWN descendants get a note of their own, because they stay unfinished after a cancel.
 """
 
 from django.utils.translation import gettext, ngettext
@@ -66,8 +65,6 @@ def _children_canceled(count: int) -> str:
 
 
 class CancelForm(ReasonForm):
-    """Asks whether to cancel the children too, if the task may have any."""
-
     field_order = ("children", "reason")
 
     children = fields.Radios(
@@ -86,7 +83,6 @@ class CancelForm(ReasonForm):
             )
         else:
             self.caution = sentences(_unknown_note(descendants))
-        # There is nothing to ask if the children are canceled anyway, or if there are none yet.
         if is_flow or not (_may_have_children(descendants) or _is_submitting_children(self.target)):
             del self.fields["children"]
 

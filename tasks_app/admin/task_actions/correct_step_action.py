@@ -23,8 +23,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 
 def answered_steps(task: Task) -> list[str]:
-    """Returns the steps whose result an operator entered, newest first."""
-    if task.steps < Steps.RECORDED:  # This saves the query.
+    if task.steps < Steps.RECORDED:
         return []
     steps = Step.objects.filter(task_id=task.task_id, state=StepState.DONE, decided_by__isnull=False)
     return list(steps.order_by("-done_at").values_list("name", flat=True))

@@ -19,7 +19,6 @@ def includes_delayed(request: HttpRequest) -> bool:
 
 
 def delayed_summary(request: HttpRequest, scheduled: QuerySet[Task], *, groups_max: int) -> dict[str, Any]:
-    """Returns the number and due times of the delayed tasks by handler, and the URL of the other choice."""
     by_handler = scheduled.filter(IS_DELAYED).values_list("handler__handler")
     counted = by_handler.annotate(tasks=Count("*"), first=Min("available_at"), last=Max("available_at"))
     groups = [

@@ -14,14 +14,14 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
 from tasks_app.instants import US_PER_SECOND
 
-_NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}  # Django's own parameters, except the search
+_NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}
 # The URL parameters of the filters that can be checked when a task arrives.
 _ARRIVAL_FILTERS: Final = {
     "namespace__namespace_id__exact",
     "queue__queue_id__exact",
     "state__exact",
-    "urgency",  # the priority
-    "made",  # a period, such as the last hour
+    "urgency",
+    "made",
     "created_from",
     "created_before",
     "handler_name",
@@ -35,7 +35,6 @@ def has_filters(request: HttpRequest) -> bool:
 
 
 def covers_outboxes(request: HttpRequest) -> bool:
-    """Returns whether a standing cancel can apply all of the list's filters. A search, for example, rules it out."""
     return _filters(request).keys() <= _ARRIVAL_FILTERS
 
 
@@ -43,14 +42,11 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     """Returns the namespaces and the standing cancel for the task list's filters. Check `covers_outboxes` first.
 
     The cancel covers the tasks that were enqueued before the time `before`.
-
-    `Order` is the domain's name for a standing cancel, and has nothing to do with sorting.
     """
     values_by_filter = _filters(request)
     chosen_namespaces = values_by_filter.pop("namespace__namespace_id__exact", None)
     queue_ids = values_by_filter.pop("queue__queue_id__exact", None)
     states, priorities, periods = (values_by_filter.pop(name, None) for name in ("state__exact", "urgency", "made"))
-    # The filters above can have several values. Each of the remaining ones is a text field with one value.
     text_filters = {name: request.GET.get(name, "").strip() or None for name in values_by_filter}
     start, end = (parse_time(text_filters.pop(name, None) or "") for name in ("created_from", "created_before"))
     if periods is not None:  # A task may be in any of the chosen periods, so the longest one sets the start.

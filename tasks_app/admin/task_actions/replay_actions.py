@@ -27,8 +27,6 @@ ACTIONS = AdminActions(seen=seen_state)
 
 @dataclass(frozen=True)
 class EditingReplay(AdminAction):
-    """A replay with edited data. Besides its `right`, the operator needs the rights to replay and to read payloads."""
-
     def is_allowed_for(self, operator: Operator) -> bool:
         return super().is_allowed_for(operator) and operator.may(Right.REPLAY) and operator.may(Right.READ_PAYLOAD)
 
@@ -90,7 +88,7 @@ def _replay_unchanged(operator: Operator, task: Task, data: FormData) -> Outcome
 def _replay(
     operator: Operator, task: Task, data: FormData, payload: str | None = None, signal: SignalCorrection | None = None
 ) -> Outcome:
-    step_choice = data.get("steps")  # None if the form did not ask
+    step_choice = data.get("steps")
     keeps_steps = step_choice != StepChoice.START_OVER
     receipt = replays.replay(
         allowed(operator, Right.REPLAY, task),
@@ -125,7 +123,6 @@ def _has_correctable_signal(task: Task) -> bool:
     return _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals())
 
 
-# These two are not added with the decorator, because they are of a subclass of `AdminAction`.
 ACTIONS += [
     EditingReplay(
         "edit-and-replay",

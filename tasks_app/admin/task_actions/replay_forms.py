@@ -1,4 +1,4 @@
-"""Forms of the replay actions. Each one says which recorded steps the new task skips and which it runs again.
+"""Forms of the replay actions.
 
 A replay normally inherits the original's completed steps and received signals (its `Records`). Starting over repeats
 even the once-only steps, such as a payment, so it needs a confirmation.
@@ -33,16 +33,12 @@ from tasks_app.wire.strict_json import parse_document
 
 
 class StepChoice(StrEnum):
-    """What the new task does with the recorded steps: skip all, skip only the once-only ones, or skip none."""
-
     KEEP = "keep"
     RERUN_REPEATABLE = "repeatable"
     START_OVER = "none"
 
 
 class Correction(StrEnum):
-    """Whether the new task gets another payload for a signal, or waits until the signal is sent again."""
-
     REPLACE = "replace"
     WAIT_AGAIN = "wait"
 
@@ -52,7 +48,6 @@ def _names(steps: Sequence[Step]) -> str:
 
 
 def _has_children(task: Task) -> bool:
-    """Whether the task, or one that it continues, has submitted children."""
     with reading() as tx:
         parent_ids = with_continued_originals(tx.rows, task.pk)
     return Child.objects.filter(parent_id__in=parent_ids).exists()
@@ -69,7 +64,6 @@ def _caution(task: Task) -> str:
 
 
 def _repeated_by_starting_over(records: Records, *, has_children: bool) -> str:
-    """Names the work that must not run twice. It is empty if starting over needs no confirmation."""
     warnings: list[StrOrPromise] = []
     if once_only := records.once_only():
         warnings.append(_("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)})
@@ -79,11 +73,9 @@ def _repeated_by_starting_over(records: Records, *, has_children: bool) -> str:
 
 
 class ReplayForm(ReasonForm):
-    """Asks for the new task's priority and, if the task has recorded steps or children, which of them to keep."""
-
     # The first two fields exist only in `EditAndReplayForm`.
     field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
-    preselects_steps: ClassVar[bool] = True  # whether "Keep them" is chosen at first; if not, the operator must choose
+    preselects_steps: ClassVar[bool] = True
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
     checked = forms.BooleanField(
@@ -143,7 +135,6 @@ class ReplayForm(ReasonForm):
 
 
 def _call_format(payload: str) -> dict[str, str] | None:
-    """Returns the JSON type of each member, or None unless the payload is a call with `args` and `kwargs`."""
     document = parse_document(payload)
     members = document.members() if document.kind == "object" else {}
     kinds = {name: member.kind for name, member in members.items()}
@@ -151,8 +142,6 @@ def _call_format(payload: str) -> dict[str, str] | None:
 
 
 class EditAndReplayForm(ReplayForm):
-    """Adds an editable payload. If its format no longer matches the original call's, the operator must confirm that."""
-
     preselects_steps = False  # Only the operator knows whether the recorded results are valid for the new payload.
 
     payload = BoundedJson(label=_("Payload (JSON)"), bytes_max=limits.PAYLOAD_BYTES_MAX, rows=16)
@@ -169,7 +158,6 @@ class EditAndReplayForm(ReplayForm):
         if self.target.unique_key is not None:
             payload = self.fields["payload"]
             payload.help_text = sentences(payload.help_text, fields.UniqueKey.removal_notice)
-        # The checkbox appears only when a submitted payload has another format than the original (see `clean`).
         if not self.is_bound:
             del self.fields["other_format"]
 
@@ -221,7 +209,7 @@ class CorrectSignalForm(ReasonForm):
     def prepare(self) -> None:
         self.caution = _caution(self.target)
         records = Records(self.target.pk)
-        signals = records.signals()  # name -> payload, oldest first; the payload is None if the wait timed out
+        signals = records.signals()
         timed_out = _("%(name)s (the wait timed out)")
         choices = [(name, timed_out % {"name": name} if value is None else name) for name, value in signals.items()]
         field = cast(forms.ChoiceField, self.fields["signal"])
@@ -249,7 +237,7 @@ class CorrectSignalForm(ReasonForm):
         """Requires a changed payload, or sets the payload to None, which makes the new task wait for the signal."""
         data = self.cleaned_data
         if data.get("correction") == Correction.WAIT_AGAIN:
-            self.errors.pop("payload", None)  # The field is prefilled, and this choice does not use it.
+            self.errors.pop("payload", None)
             data["payload"] = None
         elif "payload" in data and data["payload"] is None:
             self.add_error("payload", _("Enter the correct payload, or null if the signal has none."))

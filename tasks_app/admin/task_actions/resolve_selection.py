@@ -44,13 +44,11 @@ SALT: Final = "orbit.admin.resolve"
 
 
 class Selection(NamedTuple):
-    """What a confirmation page showed. Both groups map task IDs to revisions."""
-
     user: str
-    key: str  # makes a form that is sent twice store one operation
+    key: str
     waiting: dict[str, int]  # the tasks that wait for an operator's decision
     automatic: dict[str, int]  # the tasks whose outcome Orbit is still asking workers about
-    left_out: int  # how many matching tasks did not fit into the form
+    left_out: int
 
 
 class _Group(NamedTuple):
@@ -98,7 +96,7 @@ class ResolveManyForm(forms.Form):
 
 
 class ResolveSelectionPage(OrbitModelAdmin):
-    """Adds resolving many tasks to the task admin. Its route must come before that of the other bulk actions."""
+    """Its route must come before that of the other bulk actions."""
 
     @admin.action(description=_("Resolve selected tasks"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
@@ -111,7 +109,6 @@ class ResolveSelectionPage(OrbitModelAdmin):
         return [("bulk/resolve/", self.resolve_view, "tasks_app_resolve"), *super().routes()]
 
     def resolve_view(self, request: HttpRequest) -> HttpResponse:
-        """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
         self.authorize(request, Right.RECONCILE)
         form = _sent_form(request) if request.method == "POST" else None
         if form is not None and form.is_valid():
@@ -136,7 +133,6 @@ class ResolveSelectionPage(OrbitModelAdmin):
 
 
 def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyForm:
-    """Selects the listed UNKNOWN tasks and returns their form. If not all fit, those that need an operator go first."""
     unknown = listing.queryset.filter(namespace_id__in=namespace_ids(request), attention="UNKNOWN")
     revisions = unknown.order_by("task_id").values_list("task_id", "revision")
     is_waiting = needs_person(database_now_us())
@@ -151,7 +147,6 @@ def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyFor
 
 
 def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
-    """Returns the submitted form after checking its signature, or None if the page has expired."""
     try:
         selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
     except signing.SignatureExpired:
@@ -178,7 +173,6 @@ def _store(request: HttpRequest, form: ResolveManyForm) -> str:
 
 
 def _groups(task_ids: list[str], rows: list[tuple[Any, ...]]) -> list[_Group]:
-    """Counts the tasks by handler, queue and open step, largest group first."""
     open_steps = dict(Step.objects.filter(task_id__in=task_ids, state=StepState.OPEN).values_list("task_id", "name"))
     counts = Counter((handler, queue_id, open_steps.get(task_id)) for task_id, handler, queue_id in rows)
     queue_ids = {queue_id for _handler, queue_id, _step in counts}

@@ -14,7 +14,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RUN_NOW)
 
 
 def _is_delayed_or_retrying(task: Task) -> bool:
-    # A task that is "behind" waits for an earlier task of its sequence. Every retry waits in the lane BACK_OFF.
+    # Every retry waits in the lane BACK_OFF.
     is_delayed = not task.attempts and not is_behind(task)
     return task.state == TaskState.SCHEDULED and (task.lane == Lane.BACK_OFF or is_delayed)
 

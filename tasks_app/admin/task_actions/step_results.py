@@ -16,12 +16,11 @@ from tasks_app.admin.task_actions.task_forms import (
 from tasks_app.models import Step, Task
 from tasks_app.states import StepState
 
-EXAMPLE_STEPS_MAX: Final = 1_000  # how many of the latest steps are searched for an example
+EXAMPLE_STEPS_MAX: Final = 1_000
 _STEP_RESULT_HELP: Final = _('Enter what the step\'s function returns, such as "R-77" or {"id": "R-77"}.')
 
 
 def example_result(task: Task, name: str) -> str | None:
-    """Returns a recent result of the same step in another task of the same handler."""
     latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
     task_ids = [
         task_id
@@ -37,9 +36,7 @@ def example_result(task: Task, name: str) -> str | None:
 
 
 def check_step_result(task: Task, name: str, result: str | None) -> None:
-    """Raises ValidationError if the result's JSON type differs from that of the same step in another task."""
     example = example_result(task, name)
-    # Both are JSON texts. A null is compatible with any type, and `result` is None if the field was left empty.
     if example is None or "null" in (example, result):
         return
     if result is None:
@@ -51,7 +48,6 @@ def check_step_result(task: Task, name: str, result: str | None) -> None:
 
 
 def _json_type(text: str) -> type:
-    """Returns the type of a JSON value. All numbers count as one type."""
     return type(json.loads(text, parse_int=float))
 
 

@@ -60,7 +60,7 @@ class SubmitForm(CreateForm):
     )
     domain_fields: ClassVar[Mapping[str, str]] = {"queue_id": "queue", "Idempotency-Key": "idempotency_key"}
 
-    queue = fields.Select()  # `prepare` replaces it with a choice among the operator's queues.
+    queue = fields.Select()
     handler = fields.Name(label=_("Handler"), help_text=_("The name under which a worker registers the function."))
     payload = BoundedJson(
         label=_("Payload (JSON)"),
@@ -126,7 +126,6 @@ class SubmitForm(CreateForm):
         self.fields["max_attempts"].widget.attrs["placeholder"] = limits.RETRY_ATTEMPTS_DEFAULT
         self.fields["payload_version"].widget.attrs["placeholder"] = DEFAULT_VERSION
         queues = Queue.objects.filter(deleted_at=None)
-        # The template reads `has_queues` and `suggestions`.
         self.has_queues = filter_by_tenant(self.request, queues, "application_id").exists()
         known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         self.suggestions = suggest_handlers(self.fields["handler"], known)
@@ -228,6 +227,4 @@ def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
 
 
 class SubmitPage(CreatingAdmin):
-    """Adds the page to the task admin."""
-
     create_actions = ACTIONS

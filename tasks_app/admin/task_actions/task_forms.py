@@ -26,8 +26,8 @@ from tasks_app.wire.strict_json import parse_document
 
 NAMES_LISTED_MAX: Final = 5
 SUGGESTIONS_MAX: Final = 500
-DEFAULT_VERSION: Final = "v1"  # as in the SDK
-_CELERY_REFERENCE_LENGTH: Final = 32  # the length of the task's reference, which every Celery message carries
+DEFAULT_VERSION: Final = "v1"
+_CELERY_REFERENCE_LENGTH: Final = 32
 
 
 class BoundedJson(fields.Json):
@@ -88,7 +88,6 @@ def indent_stored_json(form: forms.Form, name: str, stored: str) -> None:
 
 
 def check_priority(priority: int | None, namespace: Namespace) -> None:
-    """Raises a ValidationError for the field `priority` if the namespace's policy does not allow the value."""
     lowest, highest = priority_range(Policy(namespace.policy))
     if priority is not None and not lowest <= priority <= highest:
         message = _("Enter a number from %(lowest)s to %(highest)s.") % {"lowest": lowest, "highest": highest}
@@ -96,10 +95,7 @@ def check_priority(priority: int | None, namespace: Namespace) -> None:
 
 
 def lacks_celery_message(handler_version: str | None, payload: str | None) -> bool:
-    """Returns whether the handler is a Celery task and the payload is not a Celery message.
-
-    A Celery worker would fail such a task with INVALID_PAYLOAD. A message copied from another task does run.
-    """
+    """A Celery worker would fail such a task with INVALID_PAYLOAD. A message copied from another task does run."""
     if handler_version != celery_calls.VERSION:
         return False
     # Integers are read as floats, because Python refuses to parse an integer with very many digits.
@@ -149,7 +145,6 @@ def open_step(task: Task) -> str | None:
 
 
 def suggest_handlers(field: forms.Field, handlers: QuerySet[Handler]) -> list[str]:
-    """Returns the names for the field's `orbit-handlers` list. If some are left out, its help text says so."""
     field.widget.attrs |= {"list": "orbit-handlers", "autocomplete": "off"}
     handlers = handlers.exclude(handler_version=celery_calls.VERSION)  # Only Celery can write their payloads.
     names = list(handlers.order_by("handler").values_list("handler", flat=True).distinct()[: SUGGESTIONS_MAX + 1])
@@ -160,13 +155,11 @@ def suggest_handlers(field: forms.Field, handlers: QuerySet[Handler]) -> list[st
 
 
 def handler_versions(queue: Queue, handler: str) -> list[str]:
-    """Returns the versions of a handler that workers or tasks have used in the queue's namespace."""
     known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=handler)
     return sorted(set(known.values_list("handler_version", flat=True)))
 
 
 def new_handler_warning(namespace_id: str, task: SubmitRequest) -> str | None:
-    """Returns a warning if no worker or task has used the handler. It may be mistyped, or not deployed yet."""
     known = Handler.objects.filter(namespace_id=namespace_id)
     if known.filter(handler=task.handler, handler_version=task.handler_version).exists():
         return None
@@ -175,6 +168,6 @@ def new_handler_warning(namespace_id: str, task: SubmitRequest) -> str | None:
         "registers it."
     ) % {"handler": task.handler, "version": task.handler_version}
     similar = get_close_matches(task.handler, set(known.values_list("handler", flat=True)), n=1)
-    if not similar or similar == [task.handler]:  # If the name itself is known, only the version is new.
+    if not similar or similar == [task.handler]:
         return warning
     return sentences(warning, _("Did you mean “%(handler)s”?") % {"handler": similar[0]})

@@ -1,4 +1,4 @@
-"""The admin pages of tasks. Start with `TaskAdmin` in `task_admin.py`, which says where each page is.
+"""The admin pages of tasks. Start with `TaskAdmin`.
 
 - `may_read` is the permission to read payloads, which also covers results, error messages and logs.
 - A *document* is a stored JSON text, such as a payload. Pages shorten long ones, and link to the whole text.
@@ -8,6 +8,8 @@
   which submits child tasks and waits for them. Its `first` and `last` are the *records* (`Step` rows) that began and
   ended it.
 - An *incident* is a group of UNKNOWN tasks with one cause, such as a lost worker.
+- The list's parameter `question` is its "Condition" filter, whose value "held" means running or reserved.
+- A page that is rendered with `opts=None` has `content_title` in its header, instead of "Tasks".
 
-`admin/lists` explains scans and search modes, and `admin/task_actions` resolving and open steps.
+The package `lists` explains scans and search modes, and `task_actions` resolving and open steps.
 """

@@ -28,7 +28,7 @@ def as_python(task: Task) -> str:
     retry = members.pop("retry", None)
     lines = [f"queue={members.pop('queue_id')!r}", *(f"{name}={value!r}" for name, value in members.items())]
     if retry is not None:
-        method = retry.pop("mode").lower()  # `RetryPolicy` has a constructor for each mode.
+        method = retry.pop("mode").lower()
         lines.append(f"retry=RetryPolicy.{method}({', '.join(f'{name}={value}' for name, value in retry.items())})")
     lines.append(f"payload=decode({task.payload!r}, numbers=Numbers.LITERAL)")
     return "\n".join(
@@ -50,7 +50,7 @@ def _key(task: Task) -> str:
 
 
 def _members(task: Task) -> dict[str, Any]:
-    """Returns the fields of the request, except its payload. The start time and deadline are omitted as outdated."""
+    """Omits the start time and the deadline, which are out of date."""
     members: dict[str, Any] = {
         "queue_id": task.queue_id,
         "handler": task.handler.handler,

@@ -22,7 +22,6 @@ class DeadLetterPages(BulkSelectionPages):
     def groups_view(self, request: HttpRequest) -> HttpResponse:
         self.authorize(request)
         now_us, operator = database_now_us(), operator_of_request(request)
-        # Only the oldest `GROUPED_MAX` dead letters of each namespace are grouped. `is_cut` says that there are more.
         groups, is_cut = attention.dead_groups(application_ids(request))
 
         def ago(at_us: int) -> str:
@@ -30,7 +29,7 @@ class DeadLetterPages(BulkSelectionPages):
 
         context = {
             "groups": [(group, ago(group.first_at), ago(group.last_at)) for group in groups],
-            "opts": None,  # the page header then shows content_title instead of "Tasks"
+            "opts": None,
             "content_title": _("Dead letters"),
             "is_cut": is_cut,
             "grouped_max": attention.GROUPED_MAX,

@@ -19,7 +19,6 @@ class Cancellation(NamedTuple):
 
 
 def cancellation(task: Task, children: Children) -> Cancellation | None:
-    """Returns None if the task has not been canceled and is not being canceled."""
     is_stopping = task.state not in FINAL_STATES and task.cancel_requested_at is not None
     if task.state != TaskState.CANCELED and not is_stopping:
         return None

@@ -15,11 +15,10 @@ class InquiryNotice(NamedTuple):
     status: str
     answer: str | None
     answered_at: datetime | None
-    error: str | None  # the worker's message, if the user may read payloads
+    error: str | None
 
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
-    """Returns None if no worker has been or will be asked about the current unknown outcome."""
     # An inquiry without `due_at` is over. It is still shown if Orbit has asked and left the outcome to an operator,
     # unless it followed a restore from a backup.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)

@@ -18,16 +18,14 @@ from tasks_app.states import LEASED, TaskState
 
 _NAMESPACE_FILTER: Final = "namespace__namespace_id__exact"
 _QUEUE_FILTER: Final = "queue__queue_id__exact"
-# The filters by a task's namespace or queue, as URL parameter -> lookup on queues.
 _OWNER_FILTERS: Final = {_NAMESPACE_FILTER: "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
 _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
-# Each tab's label, and the URL parameters of the filters that it sets.
 _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
     (_("All"), {}),
     (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
     (_("Retrying"), {"question": "retrying"}),
     (_("Ready"), {"state__exact": TaskState.READY}),
-    (_("Running"), {"question": "held"}),  # running or reserved
+    (_("Running"), {"question": "held"}),
     (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
     (_("Failed"), {"state__exact": TaskState.FAILED}),
     (_("Canceled"), {"state__exact": TaskState.CANCELED}),
@@ -40,11 +38,10 @@ class Tab(NamedTuple):
     label: Any
     address: str
     is_current: bool
-    total: str | None  # the number of tasks as it is displayed, or None if they are not counted
+    total: str | None
 
 
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
-    """Returns the tabs. Each tab's link replaces the current tab's URL parameters, and keeps all other filters."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
     # The filter for one incident selects only UNKNOWN tasks, so it is removed too.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
@@ -85,7 +82,7 @@ def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
             count = counts.in_states(LEASED)
         case {"attention": "DEAD"}:
             count = counts.dead_letters
-        case {"state__exact": state} | {"attention": state}:  # The remaining `attention`, UNKNOWN, is also a state.
+        case {"state__exact": state} | {"attention": state}:
             count = counts.by_state[state]
         case _:
             count = counts.total
@@ -93,14 +90,12 @@ def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
 
 
 def _listed_queues(request: HttpRequest) -> dict[str, str]:
-    """Returns the queues that the list covers, as queue ID -> namespace ID."""
     lookups = {lookup: request.GET.getlist(name) for name, lookup in _OWNER_FILTERS.items() if name in request.GET}
     queues = filter_by_tenant(request, Queue.objects.filter(**lookups), "application_id")
     return dict(queues.values_list("queue_id", "namespace_id"))
 
 
 def _count(params: dict[str, str], queues: dict[str, str]) -> int:
-    """Counts the tasks of the tab with these URL parameters, up to one more than `COUNTED_MAX`."""
     index, column, condition = "task_in_state", "state", Q(queue_id__in=list(queues))
     match params:
         case {"question": "retrying"}:
@@ -110,7 +105,7 @@ def _count(params: dict[str, str], queues: dict[str, str]) -> int:
         case {"attention": "DEAD"}:
             index, column = "task_needing_attention", "attention"
             condition = Q(namespace_id__in=set(queues.values()), attention="DEAD")
-        case {"state__exact": state} | {"attention": state}:  # The remaining `attention`, UNKNOWN, is also a state.
+        case {"state__exact": state} | {"attention": state}:
             condition &= Q(state=state)
     tasks = using_index(Task.objects.filter(condition), index).order_by()
     return tasks.values(column)[: queue_waits.COUNTED_MAX + 1].count()  # The index has this column, so no row is read.

@@ -23,8 +23,7 @@ FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_HELD, Rea
 
 
 def sentence(waiting: Waiting) -> str:
-    """Says what keeps the task from starting, and when that will change."""
-    if waiting.reason is Reason.WAITS:  # The task is suspended.
+    if waiting.reason is Reason.WAITS:
         return _suspension(waiting.detail)
     detail = _with_exact_times(waiting.detail)
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
@@ -56,17 +55,14 @@ def sentence(waiting: Waiting) -> str:
 
 
 def phrases(tasks: Sequence[Task]) -> dict[str, str]:
-    """Maps the ID of each SCHEDULED task, and of each READY one that cannot start, to a short phrase that says why."""
     return waiting_for(tasks) | held_back_by(tasks)
 
 
 def held_back_by(tasks: Sequence[Task]) -> dict[str, str]:
-    """Maps the ID of each READY task that cannot start to a short form of the reason on its page."""
     return {task_id: _ready_phrase(waiting) for task_id, waiting in explain_ready(tasks).items()}
 
 
 def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
-    """Maps the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED]
     # A snooze and a retry have the same lane, so only the attempt that wrote the `Wait` row tells them apart.
     snooze = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempt"), snoozed_until__isnull=False)
@@ -78,7 +74,6 @@ def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
 
 
 def suspended_ids(tasks: Sequence[Task]) -> set[str]:
-    """Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED and task.lane != Lane.BACK_OFF]
     attempts = {task.task_id: task.attempts for task in scheduled if task.attempts}
     waits = Wait.objects.filter(pk__in=list(attempts)).values_list("pk", "attempt")
@@ -123,7 +118,7 @@ def _sequence_wait(detail: Mapping[str, Any]) -> str:
 
 
 def _queue_position(detail: Mapping[str, Any]) -> str:
-    # With the `scope` "key", only tasks with the same fairness key were counted. `more` marks a capped count.
+    # With the `scope` "key", only tasks with the same fairness key were counted.
     counts_whole_queue = detail.get("scope") != "key"
     if counts_whole_queue:
         if detail.get("more"):

@@ -11,10 +11,7 @@ from tasks_app.states import AttemptState
 
 
 def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
-    """Annotates each task with `run_us`, the duration of its latest attempt.
-
-    A lost attempt has no run time, because nobody knows when it stopped.
-    """
+    """Annotates each task with `run_us`. A lost attempt has no run time, because nobody knows when it stopped."""
     latest = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempts"))
     duration = ExpressionWrapper(F("finished_at") - F("started_at"), output_field=BigIntegerField())
     timed: QuerySet[Any] = tasks.annotate(run_us=Subquery(latest.exclude(state=AttemptState.LOST).values(us=duration)))
@@ -22,6 +19,5 @@ def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def run_time_text(task: Any, now_us: int) -> str:
-    """Formats the run time of a task from `with_run_time`. Only a running task has `started_at`, and counts to now."""
     run_us = task.run_us if task.started_at is None else now_us - from_datetime(task.started_at)
     return EMPTY if run_us is None else duration_text(max(0, run_us))

@@ -58,7 +58,6 @@ class HaltedSequencePages(OrbitModelAdmin):
         ]
         title = _("Halted sequences")
         context = {"page": page, "rows": rows, "has_one_namespace": has_one_namespace(request)}
-        # Without `opts`, the page header shows `content_title` instead of "Tasks".
         return self.render(request, "halted_sequences.html", title, opts=None, content_title=title, **context)
 
 
@@ -69,7 +68,6 @@ def places(namespace_ids: Sequence[str], key: str) -> QuerySet[SequencePlace]:
 
 
 def halt_by(task: Task) -> halts.Halt | None:
-    """Returns the halt that this task causes in its sequence, or None if it causes none."""
     if task.sequence_key is None:
         return None
     headed = TaskSequence.objects.filter(pk=sequence_id(task.namespace_id, task.sequence_key), head_id=task.pk)
@@ -77,7 +75,6 @@ def halt_by(task: Task) -> halts.Halt | None:
 
 
 def sequence_tab(namespace_id: str, key: str, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
-    """Returns one page of a sequence's tasks, in order, for the Sequence tab of a task's page."""
     in_order = places([namespace_id], key).order_by("position").values_list("task_id", flat=True)
     page = Paginator(in_order, ROWS_PER_PAGE).get_page(query.get("page"))
     rows = _rows(list(page), may_read=may_read)
@@ -91,7 +88,6 @@ def sequence_tab(namespace_id: str, key: str, query: Mapping[str, Any], *, may_r
 
 
 def _rows(task_ids: Sequence[str], *, may_read: bool) -> dict[str, dict[str, Any]]:
-    """Maps each task's ID to the cells of its table row."""
     selected = with_ids(Task, task_ids).prefetch_related("handler", "namespace__application")
     tasks = list(calls.with_payload_start(selected, may_read=may_read))
     suspended = suspended_ids(tasks)

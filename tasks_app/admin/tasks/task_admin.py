@@ -27,30 +27,14 @@ from tasks_app.models.records import Operation
 
 @admin.register(Task)
 class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages, DeadLetterPages, HaltedSequencePages):
-    """Combines the pages of tasks. Each base class serves the URLs beside it, below the task list's URL.
+    """`UnknownOutcomePages` must come before `DeadLetterPages`, whose `bulk/<action>/` also matches `bulk/resolve/`."""
 
-        SubmitPage            do/submit/           the form that submits a task by hand
-        TaskExport            export/              the download of the tasks that match the list's filters
-        TaskList              (the list itself)    the task list, with its tabs, filters and search
-        TaskPage              <id>/change/         one task, with its timeline, payload and result
-        UnknownOutcomePages   unknown/             UNKNOWN tasks, grouped by incident
-                              bulk/resolve/        the confirmation that resolves many of them
-        DeadLetterPages       dead-letters/        dead letters, grouped by queue, handler and error code
-                              bulk/<action>/       the confirmation that replays, dismisses, cancels or runs many tasks
-        HaltedSequencePages   halted-sequences/    sequences that a failed task has halted
-
-    `UnknownOutcomePages` must come before `DeadLetterPages`, because `bulk/<action>/` also matches `bulk/resolve/`.
-    """
-
-    # Each of these only opens a confirmation page.
     actions = ("resolve_selected", "replay_selected", "dismiss_selected", "run_now_selected", "cancel_selected")
-    object_actions = ACTIONS  # These are the buttons on a task's page, each at `<id>/do/<action>/`.
+    object_actions = ACTIONS
 
 
 class _TaskRecordAdmin(OrbitModelAdmin):
-    """Lists rows that belong to a task, each with a link to that task."""
-
-    is_large = True  # The table grows with the number of tasks, and no index sorts one tenant's rows.
+    is_large = True
     created = columns.time_column("created_at", _("Created"))
 
     @admin.display(description=_("task"))
@@ -109,7 +93,7 @@ class EventAdmin(_TaskRecordAdmin):
     list_filter_submit = True
     search_fields = ("=event_id", "=task_id")
     search_help_text = _("Event ID or task ID")
-    payload_members = {"data": "message"}  # the text of a progress report
+    payload_members = {"data": "message"}
 
 
 @admin.register(IdempotencyRecord)

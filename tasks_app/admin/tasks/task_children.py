@@ -1,4 +1,4 @@
-"""Counts and pages through the direct children of a task. Each child's page lists the next generation."""
+"""Counts and pages through the direct children of a task."""
 
 from collections import Counter
 from datetime import datetime
@@ -33,14 +33,11 @@ def child_caption(child: Any) -> str:
 
 
 class Children:
-    """The direct children of one task. Their counts are read once, when they are first needed."""
-
     def __init__(self, parent: Task, now: datetime, *, may_read: bool) -> None:
         self.parent, self.now, self._may_read = parent, now, may_read
 
     @cached_property
     def counts(self) -> dict[TaskState, int]:
-        """The number of children in each state that has any, most urgent first."""
         by_state: Counter[str] = Counter()
         for state, _is_handled, count in self._groups:
             by_state[state] += count
@@ -52,16 +49,13 @@ class Children:
 
     @property
     def failed(self) -> int:
-        """The number of failed children that have been neither replayed nor dismissed."""
         return sum(count for state, is_handled, count in self._groups if state == TaskState.FAILED and not is_handled)
 
     def most_urgent(self, limit: int) -> list[Task]:
         return self._read(self.counts, offset=0, limit=limit)
 
     def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
-        """Returns a page and its tasks, optionally of one state. Each task has `child_count` set."""
         counts = {child_state: count for child_state, count in self.counts.items() if state in (None, child_state)}
-        # The paginator only does the arithmetic, so it gets a range of the right length.
         page = Paginator(range(sum(counts.values())), CHILDREN_PER_PAGE).get_page(str(number))
         tasks = self._read(counts, (page.number - 1) * CHILDREN_PER_PAGE, CHILDREN_PER_PAGE)
         links = Child.objects.filter(parent_id__in=[task.task_id for task in tasks])
@@ -77,7 +71,6 @@ class Children:
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 
     def _read(self, counts: dict[TaskState, int], offset: int, limit: int) -> list[Task]:
-        """Reads `limit` children after skipping `offset`, sorted by state as `counts` is, with a query per state."""
         task_ids: list[str] = []
         for state, count in counts.items():
             rows_to_read = min(count - offset, limit - len(task_ids))

@@ -26,7 +26,7 @@ from tasks_app.shared.tags import decode_tags
 
 # The columns that come from other tables, in the order in which `_rows` builds them.
 _NAMES: Final = ("application", "namespace", "queue", "handler", "handler_version", "idempotency_key", "resource_key")
-_STORED: Final = (  # the columns of the task's own row
+_STORED: Final = (
     *("state", "priority", "attempts", "max_attempts", "error_code"),
     *("created_at", "available_at", "updated_at", "finished_at", "dismissed_at"),
     *("parent_task_id", "plan_id", "replayed_from", "replayed_as"),
@@ -54,7 +54,6 @@ class TaskExport(OrbitModelAdmin):
         return [*super().routes(), ("export/", self.export_view, "tasks_app_task_export")]
 
     def export_view(self, request: HttpRequest) -> HttpResponseBase:
-        """Shows the export's options on GET. On POST, records the export in the audit log and streams the file."""
         form = ExportForm(request.POST if request.method == "POST" else None)
         with_payloads = form.is_valid() and form.cleaned_data["with_payloads"]
         self.authorize(request, Right.EXPORT_TASKS, *([Right.READ_PAYLOAD] if with_payloads else []))
@@ -85,7 +84,7 @@ class TaskExport(OrbitModelAdmin):
 def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
     """Returns the filters for the audit log, which must not contain parts of payloads or errors."""
     hidden = {*PAYLOAD_COLUMNS, PayloadFilter.parameter_name}
-    if search_mode in CONTENT_MODES:  # The search term quotes a payload or an error.
+    if search_mode in CONTENT_MODES:
         hidden.add(SEARCH_VAR)
     return {
         name: "(hidden)" if name.partition("__")[0] in hidden else ",".join(values)
@@ -95,7 +94,6 @@ def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
 
 
 def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
-    """Yields a row for each task, with the names of its related objects and without a hidden payload."""
     for tasks in batches:
         keys = idempotency_keys([task["pk"] for task in tasks])
         queues = _by_pk(Queue, tasks, "queue_id", "namespace__application__name", "namespace__name", "name")
@@ -106,7 +104,6 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
             if task["is_sensitive"]:
                 task["payload"] = None
             elif "payload" in task:
-                # without the arguments that a Celery caller has hidden
                 task["payload"] = shown_payload(task["payload"])
             names = (
                 *queues[task["queue_id"]],
@@ -119,6 +116,5 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
 
 
 def _by_pk(model: Any, tasks: list[dict[str, Any]], foreign_key: str, *columns: str) -> dict[Any, list[Any]]:
-    """Maps the primary key of each row of `model` that the tasks refer to, to its values of `columns`."""
     rows = model.objects.filter(pk__in={task[foreign_key] for task in tasks} - {None})
     return {pk: values for pk, *values in rows.values_list("pk", *columns)}

@@ -46,11 +46,10 @@ from tasks_app.states import LEASED, Lane, TaskState
 LONG_SECONDS: Final = 600
 PAYLOAD_RANGE_SECONDS: Final = 86_400
 _KEY_INDEX: Final = "task_of_fairness_key"
-_ID_LEAD_US: Final = 2 * US_PER_SECOND  # the timestamp in an ID can be later than `created_at` (see `ids.new_id`)
+_ID_LEAD_US: Final = 2 * US_PER_SECOND
 
 
 def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
-    """Returns the namespaces that the filters and the user's applications limit the list to. None means all."""
     filtered_ids = request.GET.getlist("namespace__namespace_id__exact")
     if not any(filtered_ids):
         queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))
@@ -129,7 +128,6 @@ def _late(request: HttpRequest) -> Q:
 
 
 def _retrying(request: HttpRequest) -> Q:
-    # Every kind of retry waits in the lane BACK_OFF. Delayed tasks and waiting workflows do not.
     retrying = Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
     in_queues = Q(retrying, queue_id__in=_queue_ids(request))
     tasks = using_index(Task.objects.filter(in_queues), "task_to_claim")
@@ -159,8 +157,6 @@ def _stopping(request: HttpRequest) -> Q:
 
 
 class SituationFilter(ConditionFilter):
-    """Offers common questions about tasks that the state alone does not answer."""
-
     title = _("Condition")
     parameter_name = "question"
     options = {
@@ -186,8 +182,6 @@ class PriorityFilter(ConditionFilter):
 
 
 class OwnerFilter(PlainLabel, TenantRelatedFilter):
-    """Filters by namespace or by queue."""
-
     def has_output(self) -> bool:
         return True  # Django ignores the URL parameter of a filter that it hides for having only one choice.
 
@@ -221,7 +215,6 @@ class FairnessKeyFilter(NameFilter):
 
 
 def tasks_with_fairness_key(request: HttpRequest, key: str) -> QuerySet[Task]:
-    """Returns the key's tasks in the queues that the list covers, to be read through the index of keys."""
     of_key = Task.objects.filter(queue_id__in=_queue_ids(request), state__in=list(TaskState), fairness_key=key)
     return using_index(of_key, _KEY_INDEX)
 
@@ -243,10 +236,7 @@ class ErrorCodeFilter(NameFilter):
 
 
 class _TimeFilter(NameFilter):
-    """A field for a date and time, which subclasses turn into one end of a range."""
-
     def choices(self, changelist: Any) -> Iterator[dict[str, Any]]:
-        """Turns the text field into a date picker that names the time zone."""
         for choice in super().choices(changelist):
             field: forms.Field = choice["form"].fields[self.parameter_name]
             field.label = f"{self.title} ({timezone.get_current_timezone_name()})"
@@ -287,7 +277,7 @@ def _created_from(request: HttpRequest, at_us: int) -> Q:
 
 
 class PayloadFilter(NameFilter):
-    """Finds tasks whose payload contains a text. No index covers payloads, so it always applies to a time range."""
+    """No index covers payloads, so this filter always applies to a time range."""
 
     title = _("Payload contains")
     parameter_name = "payload_text"

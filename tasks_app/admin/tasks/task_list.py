@@ -34,8 +34,7 @@ from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, Lane, TaskState
 
 _TOOLTIP_CHARACTERS_MAX: Final = 500
-_LEASED_CONDITIONS: Final = ("held", "slow", "stopping")  # values of `SituationFilter` that imply a leased task
-# The URL name of each bulk action, its label and permission, and the states that it applies to.
+_LEASED_CONDITIONS: Final = ("held", "slow", "stopping")
 _BULK_ACTIONS: Final = (
     ("resolve", _("Resolve all that match"), Right.RECONCILE, {TaskState.UNKNOWN}),
     ("replay", _("Replay all that match"), Right.REPLAY_MANY, REPLAYABLE),
@@ -75,7 +74,6 @@ class TaskList(OrbitModelAdmin):
         return task_search.search_modes(request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
-        """Scans only the listed namespaces. The index `task_in_namespace` sorts each of them separately."""
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
             return Scanned(rows, PRIMARY)
@@ -85,7 +83,7 @@ class TaskList(OrbitModelAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         response: HttpResponse = super().changelist_view(request, extra_context)
         context = response.context_data if isinstance(response, TemplateResponse) else None
-        if context and "cl" in context:  # "cl" is Django's change list. A redirect or an error page has none.
+        if context and "cl" in context:
             change_list = context["cl"]
             context["tabs"] = list_tabs.tabs(request, change_list)
             change_list.empty_search_notes = task_search.empty_search_notes(request, change_list)
@@ -95,15 +93,12 @@ class TaskList(OrbitModelAdmin):
             _remove_empty_columns(change_list)
         return response
 
-    # -- Columns
-
     created = columns.time_column("created_at", _("Created"))
     started = columns.time_column("started_at", _("started at"))
     updated = columns.time_column("updated_at", _("Updated"))
     next_attempt = columns.time_column("available_at", _("Next attempt"))
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
-        """Chooses the columns for the states that the filters allow, and for the operator's permissions."""
         states = _possible_states(request)
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         details = "details_with_message" if may_read else "details"
@@ -111,7 +106,7 @@ class TaskList(OrbitModelAdmin):
         error = "error_with_message" if may_read else "error_without_message"
         queue = "queue_name" if has_one_namespace(request) else "queue_and_owner"
         action = ("row_action",) if operator_of_request(request).may(Right.RUN_NOW) else ()
-        if request.GET.getlist("question") == ["retrying"]:  # `question` is the URL parameter of `SituationFilter`.
+        if request.GET.getlist("question") == ["retrying"]:
             return ("handler_and_key", error, "tag_links", queue, "attempt_count", "priority", "next_attempt", *action)
         if states == {TaskState.FAILED}:
             details, time = error, "updated"
@@ -152,13 +147,11 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
-        """Renders the handler, its arguments and its Celery ID or key. Orbit's own ID is only the last resort."""
         key = task.submitted_key
         below = SafeString()
         if task.payload_start:
             arguments = calls.arguments_text(task.payload_start)
             below += format_html('<span class="orbit-arguments" title="{0}">({0})</span>', arguments)
-        # `chosen_key` is None for a key that Orbit generated, which would tell the operator nothing.
         name = calls.celery_id(task.handler, key, task.payload_start) or calls.chosen_key(key)
         if name or not task.payload_start:
             below += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name or task.task_id))
@@ -227,7 +220,6 @@ def _message(task: Task) -> str:
 
 
 def _remove_empty_columns(change_list: KeysetChangeList) -> None:
-    """Removes the columns in which no task on this page has a value, to leave more room for the calls."""
     tasks, empty = change_list.result_list, set()
     if not any(task.waiting_for or task.error_code or task.state == TaskState.RESERVED for task in tasks):
         empty |= {"details", "details_with_message"}
@@ -243,7 +235,6 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
 
 
 def _possible_states(request: HttpRequest) -> set[str]:
-    """Returns the states that the filters allow. The first filter that implies certain states decides."""
     params = request.GET
     if params.get("attention"):
         return {TaskState.FAILED if params["attention"] == "DEAD" else TaskState.UNKNOWN}
@@ -261,7 +252,6 @@ def _possible_states(request: HttpRequest) -> set[str]:
 
 
 def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:
-    """Returns the names of the bulk actions that may apply to some matching task."""
     if not change_list.result_list:
         return set()
     has_other_pages = change_list.first_address or change_list.previous_address or change_list.next_address
@@ -278,7 +268,6 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 
 
 def _is_exempt(task: Any, action: str) -> bool:
-    """Returns whether a bulk action would skip the task, although it applies to the task's state."""
     if action == "run-now":
         return bool(task.is_suspended) or is_behind(task)
     if action == "replay" and task.is_undone:
@@ -288,7 +277,6 @@ def _is_exempt(task: Any, action: str) -> bool:
 
 
 def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
-    """Limits the menu for selected rows to the `usable` actions. Removes the checkboxes if none is left."""
     if context["action_form"] is None:
         return
     menu = context["action_form"].fields["action"]
@@ -301,7 +289,6 @@ def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
 
 
 def _buttons(request: HttpRequest, change_list: KeysetChangeList, usable: set[str]) -> list[tuple[Any, str]]:
-    """Returns the label and URL of each action that the user may apply to all matching tasks."""
     # If the scan has stopped early (`scanned_rows`), there may be matches although this page is empty.
     if not change_list.result_list and not change_list.scanned_rows:
         return []

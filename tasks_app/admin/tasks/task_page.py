@@ -40,16 +40,14 @@ from tasks_app.models import Attempt, Plan, Step, Task
 from tasks_app.shared.celery_calls import hides_arguments, shown_payload
 from tasks_app.states import FINAL_STATES, TaskState
 
-HINT_CHARACTERS_MAX: Final = 500  # the length to which error messages and the hints beside a form are shortened
+HINT_CHARACTERS_MAX: Final = 500
 _DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
-# Documents in other tables, by their name in the URL.
 _RELATED_DOCUMENTS: Final[Mapping[str, tuple[Any, str]]] = {
     "step": (Step, "result"),
     "attempt-error": (Attempt, "error"),
     "late-report": (Attempt, "late_report"),
 }
 # The first of these actions that is available gets the primary button.
-# "decide" resolves an open step, and "reconcile" a whole task.
 _NEXT_ACTIONS: Final = ("decide", "reconcile", "signal", "retry", "undo-retry", "replay")
 _CHILDREN_FIRST: Final = _(
     "Retry the failed child tasks first. Retrying this task does not repeat the children that it waited for."
@@ -59,7 +57,6 @@ _LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number t
 
 class TaskPage(OrbitModelAdmin):
     payload_fields = ("payload", "result", "error")
-    # These are left out of the plain list of fields. The panel shows some of them in its own way.
     hidden_fields = (
         *payload_fields,
         "traceparent",
@@ -98,8 +95,7 @@ class TaskPage(OrbitModelAdmin):
         return tasks.filter(HAS_SHOWN_PAYLOAD) if looks_at_payloads else tasks
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
-        """Returns the template context that the task's page shares with the pages of its actions."""
-        why = wait_reasons.explain(target.task_id)  # why the task has not started, or None
+        why = wait_reasons.explain(target.task_id)
         may_read = operator.may(Right.READ_PAYLOAD)
         is_unknown = target.state == TaskState.UNKNOWN
         has_ended = target.state in FINAL_STATES
@@ -117,7 +113,7 @@ class TaskPage(OrbitModelAdmin):
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
-            "is_live": _can_still_change(target, children),  # A live page refreshes itself.
+            "is_live": _can_still_change(target, children),
             "may_read": may_read,
             "now": now,
             "shown_state": state_badge(target, is_suspended=is_suspended),
@@ -130,12 +126,12 @@ class TaskPage(OrbitModelAdmin):
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
-            "halt": sequences.halt_by(target),  # None unless this task's failure halts its sequence
+            "halt": sequences.halt_by(target),
             "is_unknown": is_unknown,
             "still_running_on": may_still_run and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
-            "left_open": open_step(target) if has_ended else None,  # A replay would run this step again.
+            "left_open": open_step(target) if has_ended else None,
             "children": children,
             "cancellation": cancellation(target, children),
             "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),
@@ -143,7 +139,6 @@ class TaskPage(OrbitModelAdmin):
         }
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
-        """Adds the parts that only the task's own page has. They depend on the query string."""
         task = context["target"]
         available = {action.name for action, _address, _form in context["action_buttons"]}
         context["main_action"] = next((name for name in _NEXT_ACTIONS if name in available), None)
@@ -160,7 +155,6 @@ class TaskPage(OrbitModelAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def document_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
-        """Returns a whole document as it is stored, but without the arguments that a Celery caller has hidden."""
         self.authorize(request, Right.READ_PAYLOAD)
         task = self.get_object(request, object_id)
         if task is None or _is_hidden(task, name):
@@ -189,8 +183,6 @@ class _Document(NamedTuple):
 
 
 class _WaitNotice(NamedTuple):
-    """A reason for waiting, with a link to the queue or fairness key on whose page an operator can end it."""
-
     sentence: str
     link_label: Any = ""
     address: str = ""
@@ -203,7 +195,6 @@ def _can_still_change(task: Task, children: Children) -> bool:
 
 
 def _blocker_ids(why: Waiting | None) -> list[str]:
-    """Returns the tasks that a task waits for: holders of its resource key, UNKNOWN children, or a sequence's head."""
     if why is None:
         return []
     task_ids = [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
@@ -222,7 +213,6 @@ def _wait_notice(task: Task, waiting: Waiting) -> _WaitNotice:
 
 
 def _other_holds(task: Task, why: Waiting) -> list[_WaitNotice]:
-    """Returns a notice for each hold on the task's queue or fairness key, unless `why` already reports that hold."""
     return [_wait_notice(task, hold) for hold in wait_reasons.holds_on(task) if hold.reason is not why.reason]
 
 
@@ -252,8 +242,7 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
 
 
 def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
-    """Returns the part of the panel that needs the permission to read payloads."""
-    step = unresolved_step  # the step whose result an operator may enter or correct
+    step = unresolved_step
     if not step and is_dead_letter(task):
         step = next(iter(answered_steps(task)), None)
     example = example_result(task, step) if step else None
@@ -279,7 +268,6 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
 
 
 def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
-    """Names the task. A Celery task's call includes its arguments, because they are hard to find in its payload."""
     celery_id = calls.celery_id(task.handler, key, task.payload)
     shows_arguments = celery_id and may_read and not task.is_sensitive
     return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}
@@ -310,7 +298,6 @@ def _object(value: object) -> dict[str, Any]:
 
 
 def _calls(task: Task) -> list[tuple[str, Any, str]]:
-    """Returns the name, label and code of each way to submit the task again. Empty for a hidden or long payload."""
     if task.is_sensitive or len(task.payload) > SHOWN_CHARACTERS_MAX or hides_arguments(task.payload):
         return []
     return [("curl", "curl", as_curl(task)), ("python", "Python", as_python(task))]
@@ -322,7 +309,6 @@ def _tasks(task_ids: list[str]) -> list[Task]:
 
 
 def _related(task: Task) -> list[tuple[Any, str, Task | None]]:
-    """Returns the label, ID and row of each related task. The row is None if retention has deleted it."""
     links = (
         (_("Parent task"), task.parent_task_id),
         (_("Replay of"), task.replayed_from),

@@ -68,7 +68,6 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
 
 
 def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
-    """Returns the notes for a search without results: what it has covered, and links to other ways to search."""
     scan, notes = listing.scan, []
     if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
         return []
@@ -95,7 +94,6 @@ def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> 
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches a whole tag, an idempotency, resource, fairness or sequence key, or a task, attempt or result ID."""
     namespaces = namespace_ids(request)
     # Naming every operation lets the query use the index of keys, in which the operation comes before the key.
     records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
@@ -119,7 +117,6 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
         if by_id := match_any(visible, of_id):
             conditions.append(by_id.condition)
     of_fairness_key = tasks_with_fairness_key(request, term)
-    # `few_values` returns None if there are too many rows, and an empty list if there are none.
     fairness_key_ids = few_values(of_fairness_key, "pk")
     tagged_ids = few_values(tag_entries(namespaces, term), "task_id")
     conditions += [Q(pk__in=task_ids) for task_ids in (fairness_key_ids, tagged_ids) if task_ids]
@@ -134,7 +131,6 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
 
 
 def _with_large_fairness_key(key: str, tasks: QuerySet[Task], others: Match | None) -> Match:
-    """Matches the `tasks` of a fairness key that has too many to list, and those that `others` has found."""
     if others is not None:
         return Match(Q(fairness_key=key) | others.condition)
     id_range = span_of(tasks)  # The key's tasks may all be old, so the scan is limited to their range of IDs.
@@ -142,11 +138,10 @@ def _with_large_fairness_key(key: str, tasks: QuerySet[Task], others: Match | No
 
 
 def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
-    """Matches the tasks of a tag that has too many to list, and those that `by_key` has found."""
     if by_key is None:
         return Match(tagged.condition, candidates=tagged)
     either = tagged.condition | by_key.condition
-    if not by_key.is_indexed:  # The term is also a key of very many tasks, so the list scans.
+    if not by_key.is_indexed:
         return Match(either)
     # The list reads only the candidates, so they must include the few tasks that `by_key` has found.
     tagged.other_ids = list(Task.objects.filter(by_key.condition).values_list("pk", flat=True))
@@ -220,7 +215,6 @@ def _around(lowest: str | None, highest: str | None) -> Q:
 
 
 def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches text in a payload, result or error, if this mode was chosen or the term starts like `"name":`."""
     if request.GET.get(SEARCH_MODE) != _JSON_MODE and not _JSON_MEMBER.match(term):
         return None
     contains = payload_contains(term) | json_contains("result", term) | json_contains("error", term)
@@ -228,7 +222,6 @@ def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | N
 
 
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
-    """Matches an error's code or text, or both in the form in which pages show them: `CODE: the start of a mess…`."""
     condition = Q(error_code=term)
     if _may_read_contents(request):
         text = term.removesuffix("…") or term
@@ -240,7 +233,6 @@ def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
 
 
 def _error_says(text: str) -> Q:
-    """Matches the errors that contain the text, as they are stored or as pages translate them."""
     originals = [message for message in OWN_ERRORS if text in gettext(message) and gettext(message) != message]
     return Q(*(value_contains("error", stored) for stored in (text, *originals)), _connector=Q.OR)
 

@@ -34,9 +34,8 @@ _SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep 
 
 
 def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
-    """Renders the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
     is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
-    kind = "dealt" if is_handled else task.state.lower()  # the suffix of a CSS class
+    kind = "dealt" if is_handled else task.state.lower()
     label = state_text(task, is_suspended=is_suspended)
     if is_suspended or task.state == TaskState.RESERVED:
         hint = _SUSPENDED if is_suspended else _RESERVED
@@ -57,7 +56,6 @@ def task_address(task_id: str) -> str:
 
 
 def document_address(task_id: str, name: str, row_id: str | None = None) -> str:
-    """Returns the URL of a whole JSON document of the task, or of its step or attempt with the ID `row_id`."""
     address = reverse("admin:tasks_app_task_json", args=[task_id, name])
     return address if row_id is None else f"{address}?id={row_id}"
 
@@ -70,7 +68,6 @@ def error_summary(task: Task) -> str:
 
 
 def error_message(error: str | None) -> str:
-    """Returns the message in a stored JSON error, or "" if it has none."""
     try:
         members = json.loads(error or "{}")
         if members.get("code") == WORKER_LOST:  # Its cause, if the worker reported one, says how it was lost.

@@ -103,13 +103,11 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
 
 
 def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
-    """Returns the label and the details of an event."""
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in entries_by_record:
         entry = entries_by_record[step]
         return _entry_label(entry, step), entry.name
-    # The next five kinds of record are the SDK's own bookkeeping, and belong to no entry.
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
     if step is not None and step_records.is_failed_try(step):

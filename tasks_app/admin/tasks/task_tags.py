@@ -39,8 +39,6 @@ _IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
 
 
 class TagFilter(NameFilter):
-    """Filters by a tag. The IDs of a few tasks go into the query, and many are read page by page."""
-
     title = _("Tag")
     parameter_name = "tag"
 
@@ -55,11 +53,9 @@ class TagFilter(NameFilter):
 
 
 class TaggedTasks:
-    """The `Candidates` of a tag that has many tasks, narrowed by the list's states, handler and times."""
-
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
-        # `task_search.py` sets these IDs: the tasks that match the search term by key, and so need not have the tag.
+        # These tasks match the search term by key, and so need not have the tag.
         self.other_ids: Sequence[str] = ()
         # This looks up each task's own row, because with IN, the planner might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
@@ -68,7 +64,6 @@ class TaggedTasks:
     def after(
         self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
     ) -> list[str]:
-        """Returns the next IDs of the tag's tasks in `states`, merged with `other_ids`."""
         beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
         id_range = _comparisons(scan_of(self._request).key_range)
         task_ids = set(self.other_ids)
@@ -82,7 +77,6 @@ class TaggedTasks:
         is_unknown_handler = bool(handler) and not handler_refs
         if wanted_states and not is_unknown_handler:
             for namespace_id in namespaces_with_tag(self._request, self._tag):
-                # These are the index ranges that hold the matches. An empty list of states or handlers means all.
                 seeks = tags.seeks(namespace_id, self._tag, () if wants_every_state else wanted_states, handler_refs)
                 task_ids.update(tags.task_ids(seeks, id_range, direction, count))
         return sorted(task_ids, reverse=not ascending)[:count]
@@ -94,7 +88,6 @@ class TaggedTasks:
 
 
 def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
-    """Returns the namespaces in which some task has the tag, among those that the task list is showing."""
     listed_ids = task_filters.listed_namespace_ids(request)
     namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(request) if listed_ids is None else listed_ids)
     rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=tag).order_by("task_id")
@@ -102,7 +95,6 @@ def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
 
 
 def _filtered_states(request: HttpRequest) -> set[TaskState]:
-    """Returns the states that the other filters allow. A repeated filter matches any of its values."""
     allowed = set(TaskState)
     for parameter, implied in _IMPLIED_STATES.items():
         if values := list(filter(None, request.GET.getlist(parameter))):
@@ -111,7 +103,6 @@ def _filtered_states(request: HttpRequest) -> set[TaskState]:
 
 
 def _comparisons(key_range: Q) -> list[Query]:
-    """Translates the range of task IDs that the time filters have set into SQL conditions on the tag's rows `g`."""
     operators = {"pk__gte": ">=", "pk__lt": "<"}
     bounds = [child for child in key_range.children if isinstance(child, tuple) and child[0] in operators]
     return [(f"g.task_id {operators[lookup]} %s", [value]) for lookup, value in bounds]
@@ -122,7 +113,6 @@ def tag_entries(namespaces: Sequence[str], tag: str) -> QuerySet[TaskTag]:
 
 
 def links(task: Task) -> str:
-    """Links each tag to the list of its tasks. Returns "" if there are none."""
     if not (names := decode_tags(task.tags)):
         return ""
     address = reverse("admin:tasks_app_task_changelist")

@@ -61,10 +61,10 @@ class Bar:
 class Row:
     """A line of the timeline. Without `end` it is a single moment, and without `start` it has no place on the axis."""
 
-    kind: str  # attempt, step, sleep, signal, gather, child or state
+    kind: str
     name: str
     status: str
-    tone: str  # names the color, such as "success" or "danger"
+    tone: str
     start: datetime | None = None
     end: datetime | None = None
     queued_at: datetime | None = None  # when the wait for this start began
@@ -82,20 +82,16 @@ class Row:
 
 
 class _Item(NamedTuple):
-    """An item of the paginated timeline: an attempt, or an entry that the attempt recorded."""
-
     attempt: int
     record_number: int = 0  # of the entry's first record; 0 sorts an attempt before its entries
     entry: Entry | None = None
 
 
 class Timeline:
-    """One page of a task's timeline. It is read when a template first uses it."""
-
     def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
         self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
         self.has_ended = task.state in FINAL_STATES
-        self.end = task.finished_at or now  # where the bars of unfinished things end
+        self.end = task.finished_at or now
 
     @cached_property
     def page(self) -> Any:
@@ -106,7 +102,6 @@ class Timeline:
 
     @cached_property
     def rows(self) -> list[Row]:
-        """The rows of this page, with their bars. The last page also shows what the task is doing now."""
         rows = []
         # A child's row follows that of its gather. Children that belong to no gather come at the end of the last page.
         unplaced_children = {child.task_id: child for child in self.shown_children}
@@ -134,7 +129,6 @@ class Timeline:
 
     @cached_property
     def axis(self) -> dict[str, Any] | None:
-        """The start of the axis, and labels for its middle and end."""
         if (span := _span(self.rows)) is None:
             return None
         earliest, latest = span
@@ -168,7 +162,6 @@ class Timeline:
     @cached_property
     def _attempts(self) -> dict[int, Attempt]:
         """This page's attempts, the one before them for the first queueing time, and the latest for `_stopped_at`."""
-        # No attempt has the number 0, so an empty page adds none.
         numbers = [item.attempt for item in self.page] or [0]
         is_needed = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
         attempts = Attempt.objects.filter(is_needed, task_id=self.task.task_id).defer("result")
@@ -202,7 +195,7 @@ class Timeline:
 
     def _attempt_row(self, attempt: Attempt) -> Row:
         name = _("Attempt %(number)s") % {"number": attempt.number}
-        ended_in_wait = attempt.state == AttemptState.WAITING  # It retried, snoozed or suspended the task.
+        ended_in_wait = attempt.state == AttemptState.WAITING
         status = _("Suspended") if ended_in_wait else attempt.get_state_display()
         tone = "info" if ended_in_wait else _TONES.get(attempt.state, "neutral")
         row = Row("attempt", name, status, tone, attempt.started_at, attempt.finished_at or self.end)
@@ -239,14 +232,13 @@ class Timeline:
         outcome = dict(AttemptState.choices).get(report.get("outcome"), report.get("outcome"))
         note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
         both_succeeded = report.get("outcome") == self.task.state == TaskState.SUCCEEDED
-        if both_succeeded and attempt.number == self.task.attempts:  # The task's outcome agrees with the report.
+        if both_succeeded and attempt.number == self.task.attempts:
             note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired.")
         row.notes.append(note % {"outcome": _(str(outcome)), "time": exact_time(reported_at)})
         address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
         row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
 
     def _entry_row(self, entry: Entry) -> Row:
-        """Returns an entry's row. What a replay has inherited from its original is cut off at the replay's start."""
         builders = {
             Kind.STEP: self._step_row,
             Kind.SLEEP: self._sleep_row,
@@ -315,7 +307,7 @@ class Timeline:
         if attempt is None or attempt.state != AttemptState.WAITING or attempt.snoozed_until:
             return None
         if self._wait is not None and attempt.number == self._wait.attempt:
-            is_awaited = signal.name.partition(":")[2] in self._awaited_signals  # The record's name is "signal:NAME".
+            is_awaited = signal.name.partition(":")[2] in self._awaited_signals
         else:
             # What an earlier attempt waited for is no longer stored. It was this signal if the attempt recorded no
             # other wait.
@@ -352,14 +344,12 @@ class Timeline:
         return None if totals["unfinished"] or finished_at > self.end else finished_at
 
     def _pending(self, kind: str, name: str, start: datetime | None, until: datetime | None = None) -> Row:
-        """Returns the row of a wait that has not ended, or that the end of the task interrupted."""
         if self.has_ended:
             return Row(kind, name, _("Interrupted"), "neutral", start, self.end)
         notes = [] if until is None else [_("Until %(time)s") % {"time": exact_time(until)}]
         return Row(kind, name, _("Waiting"), "waiting", start, self.end, notes=notes)
 
     def _unrecorded_waits(self) -> Iterator[Row]:
-        """Yields rows for the parts of the latest wait that have no step record, such as an untimed signal wait."""
         wait = self._wait
         if wait is None or not (self._is_suspended or self.has_ended):
             return
@@ -388,7 +378,6 @@ class Timeline:
         return row
 
     def _current_state(self) -> Iterator[Row]:
-        """Yields a row for the time since the latest attempt, if no wait accounts for it."""
         task = self.task
         if task.state == TaskState.UNKNOWN:
             name = _("Checking the outcome") if is_being_checked(task.task_id) else _("Waiting for an operator")
@@ -407,7 +396,6 @@ class Timeline:
 
 
 def is_retry(attempt: Attempt) -> bool:
-    """Returns whether the attempt ended by asking for a retry, which is stored as a wait with an error."""
     return attempt.state == AttemptState.WAITING and attempt.error is not None
 
 
@@ -422,7 +410,6 @@ def _error_text(attempt: Attempt) -> str:
 
 
 def place(rows: Sequence[Row]) -> None:
-    """Sets the bars of the rows, on an axis from their earliest to their latest time."""
     if (span := _span(rows)) is None:
         return
     earliest, latest = span

@@ -45,14 +45,12 @@ _CAUSES: Final = {
 
 
 class _LossText(NamedTuple):
-    """The words for one way of losing an attempt: an incident's heading, and a task's detail in the list."""
-
     heading: Promise
     detail: Promise
 
 
 _LEASE_EXPIRED: Final = _LossText(_CAUSES[Cause.WORKER_LOST], _("Worker lost: %(worker)s"))
-_LOSSES: Final[dict[str | None, _LossText]] = {  # by `loss_code`
+_LOSSES: Final[dict[str | None, _LossText]] = {
     "PROCESS_DIED": _LossText(_("The processes that ran these tasks died"), _("Process died: %(worker)s")),
     "DRAIN_EXPIRED": _LossText(
         _("A worker killed these tasks when its time to shut down ran out"), _("Killed at shutdown: %(worker)s")
@@ -61,13 +59,11 @@ _LOSSES: Final[dict[str | None, _LossText]] = {  # by `loss_code`
 
 
 class _Group(NamedTuple):
-    """The tasks of one handler in an incident."""
-
     handler: str
-    query: str  # selects the group in the task list
+    query: str
     error_codes: list[str]
     tasks: int
-    open_steps: int  # tasks with an open step
+    open_steps: int
     automatic: int  # tasks that need no operator yet, because Orbit is asking workers about the outcome
     still_running: int  # tasks whose worker reports that it still runs the attempt
 
@@ -77,7 +73,6 @@ class UnknownOutcomePages(ResolveSelectionPage):
         return [("unknown/", self.incidents_view, "tasks_app_unknown"), *super().routes()]
 
     def incidents_view(self, request: HttpRequest) -> HttpResponse:
-        """Shows every incident, or those of the `incident`, worker `session` or `task` in the query string."""
         self.authorize(request)
         incident_id, session_id, task_id = map(request.GET.get, ("incident", "session", "task"))
         matching = [
@@ -93,7 +88,7 @@ class UnknownOutcomePages(ResolveSelectionPage):
             "incidents": _cards(request, list(page)),
             "is_filtered": bool(incident_id or session_id or task_id),
             "may_resolve": self.has_resolve_permission(request),
-            "opts": None,  # Without the model's options, the page header shows `content_title` instead of "Tasks".
+            "opts": None,
             "content_title": _("Unknown outcomes"),
         }
         return self.render(request, "unknown_outcomes.html", _("Unknown outcomes"), **context)
@@ -147,17 +142,14 @@ def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask], runni
 
 
 def _query(incident: Incident, **filters: str) -> str:
-    """Returns the query string with which the task list shows the incident's tasks."""
     return urlencode({"attention": "UNKNOWN", "incident": incident.incident_id, **filters})
 
 
 def list_details(rows: Sequence[Task]) -> dict[str, str]:
-    """Returns the text of the Details column for UNKNOWN tasks, by task ID. Each kind replaces those before it."""
     unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
     if not unknown:
         return {}
     unexplained = [task.task_id for task in unknown if task.error_code is None]
-    # A task's count of attempts is also the number of its last attempt.
     lost = Attempt.objects.filter(task_id__in=unexplained, number=F("task__attempts"), state=AttemptState.LOST)
     details = {}
     for task_id, worker_name, error in lost.values_list("task_id", "worker_name", "error"):

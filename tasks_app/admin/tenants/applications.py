@@ -93,7 +93,7 @@ def _pause_all(operator: Operator, application: Application, data: FormData) -> 
     _("Resume all queues"),
     _("Resumes every paused queue of this application, including queues that were paused individually."),
     right=Right.PAUSE_QUEUE,
-    form=ActionForm,  # Unlike the default form, it does not ask for a reason.
+    form=ActionForm,
     applies_to=lambda application: _queues_of(application, paused=True).exists(),
 )
 def _resume_all(operator: Operator, application: Application, data: FormData) -> Outcome:

@@ -1,7 +1,6 @@
 """Serves two reports: the backlog of each queue, and each application's share of the work.
 
 A `Tier` here is one priority of a queue, which is *starving* if a task has waited longer than `starvation_alert_ms`.
-Both pages are rendered with `opts=None`, so that their header does not show the name of the model.
 """
 
 from typing import Final
@@ -19,7 +18,6 @@ from tasks_app.domain.reports import attention, fairness
 from tasks_app.domain.upkeep import checks, retention
 from tasks_app.observability import telemetry
 
-# The label of each kind of data that has a retention period, by the kind's name.
 _RETAINED: Final = {
     "tasks": _("Finished tasks"),
     "succeeded": _("Tasks that succeeded"),
@@ -45,7 +43,6 @@ _RETAINED: Final = {
 
 
 def _retention_rows(*, shows_cleanup: bool) -> list[tuple[object, int, bool]]:
-    """Returns each kind of data with its retention in days, and whether its cleanup is behind."""
     rows: list[tuple[object, int, bool]] = []
     for kind in retention.kinds():
         is_behind = shows_cleanup and retention.is_behind(kind)
@@ -64,9 +61,8 @@ class BacklogPage(OrbitModelAdmin):
         return [*super().routes(), ("backlog/", self.backlog_view, "tasks_app_queue_backlog")]
 
     def backlog_view(self, request: HttpRequest) -> HttpResponse:
-        """Shows the due tasks of each queue and priority. The queue with the longest wait comes first."""
         self.authorize(request)
-        lines = attention.backlog(application_ids(request))  # (queue, its tiers) for each queue with due tasks
+        lines = attention.backlog(application_ids(request))
         lines.sort(key=lambda line: -max(tier.oldest_seconds for tier in line[1]))
         tiers = [tier for _queue, of_queue in lines for tier in of_queue]
         longest = max(tiers, key=lambda tier: tier.oldest_seconds, default=None)
@@ -77,7 +73,6 @@ class BacklogPage(OrbitModelAdmin):
             "longest_queue": longest.name if longest else "",
             "starving": sum(tier.is_starving for tier in tiers),
             "starving_after": short_duration(settings.ORBIT.starvation_alert_ms),
-            # The dashboard's "stranded" tile finds the queues whose due tasks have no worker. Its result is cached.
             "without_worker": tile_result("stranded", request).names,
         }
         return self.render(request, "backlog.html", _("Backlog"), opts=None, **context)
@@ -88,7 +83,6 @@ class FairnessPage(OrbitModelAdmin):
         return [*super().routes(), ("fairness/", self.fairness_view, "tasks_app_fairness")]
 
     def fairness_view(self, request: HttpRequest) -> HttpResponse:
-        """Shows each application's share of the work, and the health of the database."""
         self.authorize(request)
         shares = fairness.shares(application_ids(request))
         # Cleanup covers the whole database, so its state is shown only to an operator who can see every application.
@@ -98,10 +92,9 @@ class FairnessPage(OrbitModelAdmin):
             "shares": [
                 (share, wait_text(share.hour.waited_ms(50)), wait_text(share.hour.waited_ms(95))) for share in shares
             ],
-            "check": checks.last_run(),  # of the command `orbit_check`
+            "check": checks.last_run(),
             "database_retries": telemetry.database_retries(),
             "retention": _retention_rows(shows_cleanup=shows_cleanup),
         }
-        # A project user opens this site from a Django project's own admin, and comes to this page for its retention.
         title = _("Data retention") if hasattr(request.user, "is_project_user") else _("Share per application")
         return self.render(request, "fairness.html", title, opts=None, **context)

@@ -11,8 +11,8 @@ from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.domain.tenants import project_credentials
 from tasks_app.states import Action
 
-CLIENT: Final = "client"  # the preset that the form selects at first
-CUSTOM: Final = "custom"  # the choice of no preset
+CLIENT: Final = "client"
+CUSTOM: Final = "custom"
 
 DESCRIPTIONS: Final[dict[str, StrOrPromise]] = {
     Action.TASKS_SUBMIT: _("Submit tasks"),
@@ -61,7 +61,7 @@ PRESETS: Final = {
     "full": Preset(
         _("Full access"),
         _("Everything a worker can do. Also manages queues, and replays and resolves tasks."),
-        project_credentials.ACTIONS,  # the actions that a Django project's own credential has
+        project_credentials.ACTIONS,
     ),
     "read-only": Preset(
         _("Read-only"),

@@ -49,9 +49,8 @@ _connection_lookups: list[Callable[[str], list[str]]] = []
 
 
 def register_connection_lookup(lookup: Callable[[str], list[str]]) -> None:
-    """Registers `lookup(credential_id) -> names of connected programs`, which revoking the credential would disconnect.
-
-    `workers_app` and `lifecycle_app` call this, because `tasks_app` may not import them.
+    """Registers `lookup(credential_id) -> names of connected programs`, which revoking the credential would
+    disconnect.
     """
     _connection_lookups.append(lookup)
 
@@ -62,8 +61,6 @@ def _days(help_text: Any) -> fields.Integer:
 
 
 class CredentialForm(ActionForm):
-    """Creates a credential in the namespace `self.target`. The cleaned `actions` are those of the chosen preset."""
-
     advanced = ("queues", "expires_in_days")
     domain_fields = {"queue_scope": "queues"}  # noqa: RUF012
 
@@ -75,7 +72,7 @@ class CredentialForm(ActionForm):
     )
     preset = fields.Radios(label=_("Access"), required=False, choices=presets.choices, initial=presets.CLIENT)
     actions = fields.Checkboxes(label=_("Permissions"), required=False, choices=presets.action_choices)
-    queues = fields.Checkboxes(required=False)  # `prepare` replaces it with one that offers the namespace's queues
+    queues = fields.Checkboxes(required=False)
     expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
 
     def prepare(self) -> None:
@@ -93,11 +90,9 @@ class CredentialForm(ActionForm):
 
 
 class AddCredentialForm(CreateForm, CredentialForm):
-    """Creates a credential in a chosen namespace. The queues are typed by name, as they depend on that choice."""
-
     field_order = ("namespace",)
 
-    namespace = fields.Select()  # `prepare` replaces it with one that offers the operator's namespaces
+    namespace = fields.Select()
     queues = forms.CharField(  # type: ignore[assignment]
         label=_("Queues"),
         required=False,

@@ -24,8 +24,6 @@ ROWS_PER_PAGE: Final = 50
 
 
 class Column(NamedTuple):
-    """A column of figures. `value` returns the number by which the column sorts a function."""
-
     title: StrOrPromise
     value: Callable[[Function], int | None]
 
@@ -44,12 +42,10 @@ COLUMNS: Final = {
     "p95": Column(_("Run time p95"), lambda function: function.p95_ms),
 }
 _PERIODS: Final = {period.name: period for period in throughput.PERIODS}
-# The value of the task list's filter `made` for each period, by its length in seconds.
 _CREATED_WITHIN: Final = {seconds: name for name, seconds in CREATED_WITHIN_SECONDS.items()}
 
 
 def context(request: HttpRequest) -> dict[str, object]:
-    """Returns the context for the query parameters `period`, `sort`, `q`, `paused` and `page`."""
     period = _PERIODS.get(request.GET.get("period", ""), _PERIODS["day"])
     sort = request.GET.get("sort", "")
     sort = sort if sort in COLUMNS or sort == "name" else "count"

@@ -73,7 +73,6 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         ]
 
     def find_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
-        """Redirects to the page of the key that the operator typed."""
         self.authorize(request)
         if _own_queue(request, queue_id) is None:
             raise Http404
@@ -82,8 +81,6 @@ class FairnessKeyAdmin(OrbitModelAdmin):
             messages.error(request, key_links.invalid_key_message())
             return redirect("admin:tasks_app_queue_change", queue_id)
         return redirect(key_links.page(queue_id, name))
-
-    # -- Slow counts, which the page of a queue or a key loads later. `part` is the template that shows them.
 
     def busiest_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
         self.authorize(request)
@@ -109,10 +106,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         }
         return self.render(request, "counts.html", _("Fairness key"), **context)
 
-    # -- The list
-
     def get_queryset(self, request: HttpRequest) -> QuerySet[FairnessKey]:
-        """Returns the keys with settings or a current hold, without the rows that only count recent starts."""
         return super().get_queryset(request).filter(key_summary.HAS_SETTINGS | Q(held_until__gt=process_now_us()))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
@@ -139,8 +133,6 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     def rate(self, key: FairnessKey) -> str:
         return str(_("Queue default")) if key.start_rate is None else start_rate_text(key.start_rate)
 
-    # -- One key
-
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> FairnessKey | None:
         """Returns the key that an `object_id` names. If it has no row, this is an unsaved one with the defaults."""
         if (parsed := key_links.parse_object_id(object_id)) is None:
@@ -152,8 +144,6 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         key.queue, key.pk = queue, key_links.object_id(queue_id, name)
         return key
 
-    # The panel shows everything about a key, so the page has no list of raw fields.
-
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         return []
 
@@ -162,7 +152,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
 
     def panel(self, target: FairnessKey, operator: Operator) -> dict[str, Any]:
         queue, name = target.queue, target.fairness_key
-        row = key_summary.of_key(queue, name)  # None if counting would be slow
+        row = key_summary.of_key(queue, name)
         unfinished = Task.objects.filter(queue_id=queue.pk, state__in=sorted(UNFINISHED), fairness_key=name)
         may_cancel = operator.may(Right.CANCEL_MANY) and using_index(unfinished, "task_of_fairness_key").exists()
         return {
@@ -174,7 +164,6 @@ class FairnessKeyAdmin(OrbitModelAdmin):
                 (_("Start rate"), _own_or_default(start_rate_text, target.start_rate, queue.key_start_rate)),
             ],
             "tasks_address": key_links.tasks(queue.pk, name),
-            # This is a URL, or False to hide the button.
             "cancel_address": may_cancel and key_links.cancellation(queue.pk, name),
         }
 

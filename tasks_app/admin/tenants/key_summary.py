@@ -24,7 +24,6 @@ from tasks_app.states import TaskState
 SHOWN_MAX: Final = 10
 # The row of a key with its own settings never expires. The other rows only record a hold, or the use of a start rate.
 HAS_SETTINGS: Final = Q(expires_at=None)
-# The color class and the text of a badge, by why the gate is closed. None means that it is open.
 _STATUSES: Final = {
     None: ("success", _("Active")),
     ClosedReason.PAUSED: ("warning", _("Paused")),
@@ -36,8 +35,6 @@ _STATUSES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class KeyRow:
-    """One key's figures, formatted for display. `status` is the HTML of a badge, and `address` the key's page."""
-
     key: str
     address: str
     status: str
@@ -49,8 +46,6 @@ class KeyRow:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What a queue's page shows about its keys: a row for each of the busiest, and three counts of keys."""
-
     rows: list[KeyRow] | None  # None if the tasks have yet to be counted
     busy: int  # keys with ready or running tasks, including those that are not in `rows`
     with_settings: int
@@ -62,7 +57,6 @@ def of_queue(queue: Queue, *, may_wait: bool = False) -> Summary:
 
     Counting the keys of a long queue can take seconds, so it is left out unless the caller `may_wait`.
     """
-    # For a long queue, `busiest_if_quick` returns cached counts, or None if there are none.
     busiest = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)
     counts = FairnessKey.objects.filter(HAS_SETTINGS, queue=queue).aggregate(
         all_keys=Count("pk"), paused_keys=Count("pk", filter=Q(paused=True))
@@ -90,7 +84,6 @@ def of_key(queue: Queue, key: str, *, may_wait: bool = False) -> KeyRow | None:
 
 
 def status_of(queue: Queue, key: str) -> str:
-    """Renders the key's status badge, without counting its waiting tasks."""
     with reading() as tx:
         return _status(key_gates.read(tx, queue.pk, [key])[key], tx.now_us)
 

@@ -47,8 +47,6 @@ def period_unit_field() -> fields.Select:
 
 
 class LimitsForm(ActionForm):
-    """Edits the limits of `self.target`, if there is one. The cleaned data includes `start_rate`."""
-
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = (RATE_FIELDS,)
 
     max_running = optional_limit(
@@ -80,7 +78,6 @@ def rate_values(rate: StartRate | None, names: tuple[str, ...] = RATE_FIELDS) ->
 
 
 def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> StartRate | None:
-    """Returns the start rate that the three fields `names` describe. Adds an error if its period is invalid."""
     data = form.cleaned_data
     starts_name, period_name, unit_name = names
     if data.get(starts_name) is None or form.has_error(period_name) or form.has_error(unit_name):

@@ -42,7 +42,7 @@ def _resource_limit() -> fields.Integer:
 class AddNamespaceForm(CreateForm):
     advanced = ("default_priority", "resource_limit")
 
-    application = fields.Select()  # `prepare` replaces it with one that offers the operator's applications
+    application = fields.Select()
     name = fields.Name(label=_("Name"), help_text=_("Such as “live” or “staging”."))
     environment = fields.Name(
         label=_("Environment"), initial="production", help_text=_("A label for operators. It has no other effect.")

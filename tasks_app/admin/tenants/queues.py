@@ -48,8 +48,6 @@ _KEY_RATE_FIELDS: Final = ("key_starts", "key_period", "key_period_unit")
 
 
 class SettingsForm(LimitsForm):
-    """Edits a queue's limits, the default limits of its fairness keys, and the settings of the Strict policy."""
-
     submit_label: ClassVar[StrOrPromise | None] = _("Save")
     side_by_side = (*LimitsForm.side_by_side, _KEY_RATE_FIELDS)
 
@@ -98,11 +96,11 @@ class SettingsForm(LimitsForm):
 
 
 class AddQueueForm(CreateForm, SettingsForm):
-    submit_label = None  # The button shows the action's title instead of "Save".
+    submit_label = None
     field_order = ("namespace", "name")
     advanced = (*limit_forms.FIELD_NAMES, "key_max_running", *_KEY_RATE_FIELDS, *_STRICT_DEFAULTS)
 
-    namespace = fields.Select()  # `prepare` replaces it with one that offers the operator's namespaces
+    namespace = fields.Select()
     name = fields.Name(
         label=_("Name"), help_text=_("Such as “default” or “mail”. Your code refers to the queue by this name.")
     )
@@ -300,9 +298,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         return self.row_button(queue, "pause", "resume")
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
-        principal = operator_of(target.namespace_id)  # It has every permission in the namespace.
+        principal = operator_of(target.namespace_id)
         stats = statistics.of_queue(principal, target.queue_id, states=sorted(UNFINISHED))
-        # `head_task_id` is the first due task in dispatch order. The page explains why it has not been claimed.
         why = None if stats.head_task_id is None else wait_reasons.explain(stats.head_task_id)
         last_hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
         waited_ms = max(stats.oldest_waiting_ms.values(), default=None)

@@ -1,7 +1,6 @@
 """Admin pages of webhooks: add, edit, test, pause and delete them, rotate their secrets, and see deliveries.
 
-A `Delivery` here is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it. A webhook
-stores its `states` and `queue_ids` as text, separated by spaces.
+A `Delivery` here is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it.
 """
 
 import json
@@ -33,7 +32,6 @@ from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.states import TaskState
 
 ACTIONS = AdminActions(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
-# A delivery's `answer` is an HTTP status, or one of these codes if there was no response.
 _CONNECTION_ERRORS = {
     "NOT_CONNECTED": _("Could not connect"),
     "NOT_ALLOWED": _("ORBIT_WEBHOOK_NETWORKS does not allow this private address"),
@@ -44,8 +42,6 @@ _CONNECTION_ERRORS = {
 
 
 class WebhookForm(ActionForm):
-    """Adds a webhook (`target` is its namespace) or edits one."""
-
     name = fields.Text(label=_("Name"), max_length=WEBHOOK_NAME_LENGTH_MAX)
     url = forms.CharField(
         label=_("URL"),

@@ -1,4 +1,4 @@
-"""The HTTP API of tasks, batches, queues, plans and events. Start with `endpoints.py`.
+"""The HTTP API of tasks, batches, queues, plans and events. Start with `Endpoint`.
 
 - A *principal* is a credential's identity and permissions. Each permission, such as `tasks:read`, is an *action*. Its
   *queue scope* is the queues that it is limited to, or None for all.
@@ -6,7 +6,5 @@
 - A *cursor* says where a list continues. It is valid only for its *binding*: the list's name, namespace and filters.
 - A *plan* submits a task on a schedule. It has numbered versions, of which one is active. A *firing* records what
   happened at one of its times, and a *source* is a program that declares plans in its code.
-- A *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
 - A *flow* is a task that only coordinates its children, which are always canceled with it.
-- A *dead letter* is a failed task that has been neither replayed as a new task nor dismissed.
 """

@@ -28,14 +28,10 @@ _cache: dict[bytes, tuple[Principal, float]] = {}  # token digest -> (principal,
 
 
 def authenticate(request: HttpRequest) -> Principal:
-    """Returns the principal of the request's token, from the database, and caches it for `cached_principal`.
-
-    Raises Unauthenticated, or RateLimited after too many failures from one address.
-    """
     token = _token(request)
     try:
         if token is None:
-            raise Unauthenticated()  # raised inside the `try`, so that a missing token counts as a failure too
+            raise Unauthenticated()
         principal = credentials.authenticate(token)
     except Unauthenticated:
         blocked_ms = failures().count(request.META.get("REMOTE_ADDR", ""))
@@ -72,7 +68,7 @@ class AuthFailures:
         self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()  # address: (failures left, when)
 
     def count(self, address: str) -> int | None:
-        """Counts one failure. Returns None if the address is within its limit, otherwise the milliseconds to wait."""
+        """Counts one failure, and returns the milliseconds to wait if the address is over its limit."""
         now, per_second = self._clock(), self._per_minute / 60
         with self._lock:
             left, counted_at = self._buckets.pop(address, (self._per_minute, now))
@@ -85,7 +81,6 @@ class AuthFailures:
                 self._buckets.popitem(last=False)
         if is_within_limit:
             return None
-        # This is the time until the bucket allows one whole failure again, rounded up.
         return int((1 - left) / per_second * 1000) + 1
 
 

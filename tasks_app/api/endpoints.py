@@ -9,8 +9,7 @@ The checks run in a fixed order, and the first that fails decides the status:
     5. the IDs in the path, the query and the body (400)
     6. in the view: the object (404, 403), and then conflicts and limits (409, 429)
 
-`@operation` declares what a method needs. A method without it cannot be called: access is denied by default.
-`docs/internals/decisions/server.md` says why the views use neither `request.data` nor serializers.
+`@operation` declares what a method needs. A method without it cannot be called.
 """
 
 import hashlib
@@ -51,10 +50,10 @@ _NO_BODY: Final = parse_document("{}")
 
 
 class Endpoint(APIView):
-    """Serves one path. Each method reads its input from the view, calls one domain function and responds.
+    """Serves one path. `initial()` sets its attributes, except `resolved`, which `@accepts_reference` sets.
 
-    `initial()` sets the attributes below, except `resolved`, which `@accepts_reference` sets. They replace
-    `request.data` and serializers, which would rewrite the numbers in a payload and accept unknown fields.
+    They replace `request.data` and serializers. Ordinary parsing turns `1.10` in a payload into `1.1` and hides
+    duplicate keys, and a serializer ignores unknown fields and converts types.
     """
 
     http: HttpRequest
@@ -63,7 +62,7 @@ class Endpoint(APIView):
     query: Query
     document: JsonNode  # an absent optional body is an empty object
     resolved: Mapping[str, str] | None = None  # the reference in the path and its task's ID, for the response
-    _principal_is_cached = False  # True while this request has not read the credential from the database
+    _principal_is_cached = False
 
     @property
     def allowed_methods(self) -> list[str]:
@@ -78,7 +77,6 @@ class Endpoint(APIView):
         return Actor(ActorKind.CREDENTIAL, self.principal.credential_id, self.context.request_id)
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
-        """Checks the request and parses its input before the method runs. Replaces REST framework's own checks."""
         self.http = http = request._request
         declared = operation_of(type(self), str(http.method))
         if declared is None:
@@ -90,7 +88,7 @@ class Endpoint(APIView):
         self._set_principal()
         if length > 0:
             _check_media_type(http)
-        for name, value in kwargs.items():  # the parameters in the path
+        for name, value in kwargs.items():
             if name == "queue_id":
                 require_name(name, value)
             elif name.endswith("_id"):
@@ -101,7 +99,6 @@ class Endpoint(APIView):
             (self.kwargs["queue_id"],) = queues.ids_of(self.principal, [kwargs["queue_id"]]).values()
 
     def _set_principal(self) -> None:
-        # A method that reads the credential again in its own transaction can start with a cached copy.
         cached = cached_principal(self.http) if self.operation.reads_credential else None
         # A cached principal that lacks an action is read again, because the action may have been granted since.
         if cached is not None and all(map(cached.may, self.operation.actions)):
@@ -110,18 +107,15 @@ class Endpoint(APIView):
             self.authorize()
 
     def authorize(self) -> None:
-        """Reads the credential from the database. Raises Unauthenticated, RateLimited or PermissionDenied."""
         self._principal_is_cached = False
         self.principal = authenticate(self.http)
         for action in self.operation.actions:
             self.principal.require(action)
 
     def body(self, declaration: type[M]) -> M:
-        """Returns the body, which the operation declares as this class. Raises InvalidArgument or PayloadTooLarge."""
         return read_message(self.document, declaration)
 
     def queue_id(self, queue: str | None, queue_id: str | None) -> str | None:
-        """Returns the ID of the queue that a request names in either way, if it names one."""
         if queue is None:
             return queue_id
         if queue_id is not None:
@@ -132,13 +126,11 @@ class Endpoint(APIView):
         return self.queue_id(self.query.name("queue"), self.query.identity("queue_id"))
 
     def idempotency_key(self) -> str:
-        """Returns the validated `Idempotency-Key` header, which is required."""
         return check_idempotency_key(header_values(self.http, "idempotency-key"))
 
     def respond(
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
-        """Responds with `data` in the API's envelope."""
         all_headers = {"Cache-Control": "no-store", **(headers or {})}
         if "Location" in all_headers:
             all_headers["Location"] = get_script_prefix().rstrip("/") + all_headers["Location"]
@@ -152,9 +144,8 @@ class Endpoint(APIView):
     ) -> HttpResponse:
         """Responds with one page of a list.
 
-        `read(limit, after)` gets the position to continue from, which is None on the first page. It returns the items
-        and the next position, which is None on the last page. `document` serializes one item.
-        the items and the next position, which is None on the last page. `document` serializes one item.
+        `read(limit, after)` returns the items and the next position. A position of None stands for either end of the
+        list.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
         position = None if cursor is None else unsign_cursor(cursor, binding)
@@ -163,7 +154,6 @@ class Endpoint(APIView):
         return self.respond({"items": [document(item) for item in items], "next_cursor": next_cursor})
 
     def respond_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
-        """Responds with a weak `ETag` over all of `data`; 304 without a body if the caller has it already."""
         body = self._dump(data)
         etag = f'W/"{hashlib.sha256(body).hexdigest()[:32]}"'
         headers = {"ETag": etag, "Cache-Control": "private, no-cache"}
@@ -195,10 +185,7 @@ class Endpoint(APIView):
         return response
 
     def finalize_response(self, request: Request, response: Any, *args: Any, **kwargs: Any) -> Any:
-        """Returns the response unchanged, without content negotiation: every response is JSON.
-
-        HEAD runs GET, and the server drops the body.
-        """
+        """Skips content negotiation, because every response is JSON."""
         return response
 
 

@@ -1,9 +1,7 @@
 """Exports the latest observation of the whole system to `/metrics`, from one row.
 
 An *observation* is a snapshot of all queues that a periodic job stores in the database, so a scrape never counts tasks.
-Every server exports the same snapshot: take `max` over servers, never `sum`. Orbit's other metrics are counted by each
-server, and are summed. While the database is unreachable, the snapshot's metrics are missing and
-`orbit_observation_readable` is 0.
+Every server exports the same snapshot: take `max` over servers, never `sum`.
 """
 
 import platform
@@ -69,7 +67,6 @@ def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
         "orbit_observation_timestamp_seconds", "Time of the latest observation", snapshot.taken_at / US_PER_SECOND
     )
     yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", snapshot.seconds)
-    # An observation reads a limited number of queues and tasks. `left_out` and `cut` count those beyond the limits.
     yield _unlabeled_gauge(
         "orbit_observation_queues_left_out",
         "Queues with unfinished tasks that the observation skipped",
@@ -83,7 +80,6 @@ def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
-    """Yields the due tasks of each *tier*, which here is one priority in one queue."""
     backlog = _gauge(
         "orbit_backlog_tasks",
         "Due tasks that have not been claimed, by queue and priority",
@@ -144,7 +140,6 @@ def _attention_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _consistency_gauges(snapshot: Observation) -> Iterable[Metric]:
-    """Yields the *drift*, by which stored counters differ from fresh counts, and the result of `orbit_check`."""
     drift = _gauge(
         "orbit_counter_drift",
         "Counter drift: queues compared with their tasks, applications with their queues",

@@ -19,7 +19,7 @@ class RequestContextMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         with tracing.request(request.method or "", header_once(request, "traceparent")) as span:
-            if span is None:  # Tracing is off.
+            if span is None:
                 return self._in_context(request)
             # This first call creates the request's context, so that it names the new span. "00" is the W3C version.
             context = context_of(request, traceparent="-".join(("00", *tracing.ids_of(span))))
@@ -42,10 +42,7 @@ class RequestContextMiddleware:
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
-        """Calls the next handler. An API request needs an allowed host, in `Host` or else in `Orbit-Host`.
-
-        A proxy may replace `Host` with an internal name, so the SDK repeats the host of its URL in `Orbit-Host`.
-        """
+        """Checks the host. A proxy may replace `Host` with an internal name, so the SDK repeats it in `Orbit-Host`."""
         if is_api(request):
             try:
                 request.get_host()

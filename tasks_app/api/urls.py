@@ -1,4 +1,4 @@
-"""URLs of the API. The view for unknown URLs comes last in the project's list."""
+"""URLs of the API."""
 
 from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter

@@ -58,7 +58,6 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "Empty": {},
 }
 
-# The members whose example values cannot work, each with what the reader must put there instead.
 _REPLACEMENTS: Final = {
     "queue": "the name of your queue",
     "queue_id": "an ID from `GET /v1/queues`",
@@ -70,7 +69,6 @@ _REPLACEMENTS: Final = {
 
 
 def instructions(example: dict[str, Any]) -> str:
-    """Tells the reader which values to replace. Empty if the example can be sent as it is."""
     members = set(_member_names(example))
     changes = [f"`{name}` to {value}" for name, value in _REPLACEMENTS.items() if name in members]
     return f"In the example, set {', and '.join(changes)}." if changes else ""

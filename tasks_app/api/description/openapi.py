@@ -26,8 +26,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 BEARER: Final = "bearer"
 _INTERNAL: Final = "x-internal"
-_COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # any request can return these
-# The descriptions of the IDs in paths, by parameter name. Most IDs need none.
+_COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)
 _PATH_IDS: Final = {
     "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key.",
     "queue_id": "The queue's ID, or its name if that has no `/` or `:`.",
@@ -54,8 +53,6 @@ _ERROR_DESCRIPTIONS: Final[Mapping[int, str]] = {
 
 @dataclass(frozen=True)
 class Parameter:
-    """A query parameter, or a header."""
-
     name: str
     schema: Schema
     description: str = ""
@@ -81,7 +78,6 @@ class Returns:
     headers: Mapping[str, str] | None = None
 
     def document(self, optional_members: Mapping[str, Schema]) -> Schema:
-        """Returns the OpenAPI response. `optional_members` are added to the schema of `data`."""
         document: Schema = {"description": self.description}
         if self.headers:
             document["headers"] = {name: {"description": text, "schema": STRING} for name, text in self.headers.items()}
@@ -134,15 +130,15 @@ class operation:
     action: Action
     summary: str
     responses: Mapping[int, Returns]
-    further_actions: Sequence[Action] = ()  # required in addition to `action`
+    further_actions: Sequence[Action] = ()
     description: str = ""
-    tag: str = ""  # defaults to the action's prefix, such as "tasks"
-    body: type[Message] | None = None  # the declaration of a required body
-    optional_body: type[Message] | None = None  # instead of `body`, if a request may omit the body
+    tag: str = ""
+    body: type[Message] | None = None
+    optional_body: type[Message] | None = None
     body_bytes_max: int = limits.BODY_BYTES_MAX
     body_depth_max: int = limits.JSON_DEPTH_MAX
     parameters: Sequence[Parameter] = ()
-    error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
+    error_statuses: Sequence[int] = ()
     # True if the method's transaction reads the credential again, so that `Endpoint` may check a cached copy of it.
     reads_credential: bool = False
     public: bool = True  # False for a route that only Orbit's SDK uses, which the published document leaves out
@@ -153,11 +149,9 @@ class operation:
 
     @cached_property
     def query_parameters(self) -> dict[str, bool]:
-        """Maps the name of each query parameter to whether it may repeat."""
         return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.location == "query"}
 
     def __call__(self, handler: Handler) -> Handler:
-        """Attaches this declaration to the method, for `operation_of`, and gives drf-spectacular its description."""
         path_ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
         if body := self.body or self.optional_body:
             add_components(declared(body), {})
@@ -193,14 +187,13 @@ class operation:
         responses = {status: returns.document(optional_members) for status, returns in self.responses.items()}
         error_statuses = [*_COMMON_ERROR_STATUSES, *self.error_statuses]
         if path_ids:
-            error_statuses.append(404)  # The object in the path may not exist.
+            error_statuses.append(404)
         for status in error_statuses:
             responses[status] = _error_response(status)
         return responses
 
 
 def operation_of(view: type, method: str) -> operation | None:
-    """Returns the declaration of a view's HTTP method, if it has one. HEAD uses the declaration of GET."""
     name = "get" if method == "HEAD" else method.lower()
     return getattr(getattr(view, name, None), "orbit_operation", None)
 
@@ -226,7 +219,6 @@ def _content(schema: Schema, **more: Any) -> Schema:
 
 
 def add_components(components: Mapping[str, Schema], examples: Mapping[str, dict[str, Any]]) -> None:
-    """Registers the schemas of another app's operations, and an example of each request body."""
     EXAMPLES.update(examples)
     for name, schema in components.items():
         if COMPONENTS.setdefault(name, schema) != schema:
@@ -249,7 +241,6 @@ def complete(result: Schema, **hook_arguments: Any) -> Schema:
 
 
 def public_part(document: Schema) -> Schema:
-    """Returns the document without the operations that only the SDK uses, and the schemas that only they need."""
     paths: dict[str, Schema] = {}
     for path, methods in document["paths"].items():
         for method, described_operation in methods.items():

@@ -22,16 +22,13 @@ class RequestContext:
     request_id: str
     # The next two are W3C `traceparent` values. If this server records traces, both name its span for the request.
     # Otherwise `own_span` is a made-up span in the caller's trace, and both are None if the caller sent no trace.
-    own_span: str | None  # identifies this request, and is sent in the response
+    own_span: str | None
     # The parent span of the tasks that the request creates. If this server records no traces, it is the caller's span.
     traceparent: str | None
 
 
 def context_of(request: HttpRequest, *, traceparent: str | None = None) -> RequestContext:
-    """Returns the request's context, creating it on first use.
-
-    `traceparent` names the span that this server records for the request, if any. Later calls ignore it.
-    """
+    """Returns the request's context, creating it on first use."""
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
         caller = read_traceparent(header_once(request, "traceparent"))
@@ -45,7 +42,6 @@ def context_of(request: HttpRequest, *, traceparent: str | None = None) -> Reque
 
 
 def child_traceparent(traceparent: str | None) -> str | None:
-    """The header of a new span in the same trace; None for a missing or invalid header."""
     parent = read_traceparent(traceparent)
     if parent is None:
         return None
@@ -54,7 +50,6 @@ def child_traceparent(traceparent: str | None) -> str | None:
 
 
 def log_fields(*, request_id: str | None, traceparent: str | None, client_id: str | None) -> dict[str, str]:
-    """The ids in a request's log lines. `traceparent` must be valid; `client_id` is omitted if it is not."""
     fields = {} if request_id is None else {"request_id": request_id}
     if traceparent is not None:
         fields["trace_id"] = traceparent.split("-")[1]
@@ -64,10 +59,10 @@ def log_fields(*, request_id: str | None, traceparent: str | None, client_id: st
 
 
 def header_values(request: HttpRequest, name: str) -> list[str]:
-    """Returns a list with a header's value, or an empty list. `name` must be in lower case.
+    """Returns no value or one. `name` must be in lower case.
 
-    The values of a repeated header arrive joined. The list then has that joined text twice, so that its length tells
-    the caller about the repetition.
+    The values of a repeated header arrive joined. That text is then returned twice, so that the caller sees the
+    repetition.
     """
     value: str | None = request.META.get("HTTP_" + name.upper().replace("-", "_"))
     if value is None:

@@ -28,7 +28,6 @@ def sign_cursor(binding: Sequence[Any], position: Any) -> str:
 
 
 def unsign_cursor(cursor: str, binding: Sequence[Any], *, field: str = "cursor") -> Any:
-    """Returns the position stored in the cursor. Raises InvalidArgument for the parameter `field`."""
     if len(cursor) <= _LENGTH_MAX:
         with contextlib.suppress(BadSignature, ValueError):
             fingerprint, position = _signer().unsign_object(cursor, serializer=_Utf8Json)

@@ -1,9 +1,7 @@
 """Converts between places in a namespace's event feed and their cursors.
 
-A reader's `Place` is the position after which it continues, and a time `since` before which it skips events. Its time
-`complete_from` says which deleted events it has missed (see `feed_gaps.py`).
-
-A cursor stores one of four values:
+A reader's `Place` is the position after which it continues, and a time `since` before which it skips events. It must
+get every entry from the time `complete_from`. A cursor stores one of four values:
 
 - a position, such as 42;
 - the text `position:since`, for a place that has a `since`;
@@ -37,14 +35,11 @@ _TIMESTAMP: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T.*")
 
 
 class Start(NamedTuple):
-    """Where a reader continues, and the time from which it must get every entry."""
-
     place: Place
     complete_from: int
 
 
 def feed_cursor(principal: Principal, place: Place | str, complete_from: int = 0) -> str:
-    """Returns the cursor for a place, or for the id of an event that has no position yet."""
     if isinstance(place, str):
         return sign_cursor(_binding(principal), place)
     if complete_from:
@@ -59,13 +54,9 @@ def feed_start(
     start_now: Callable[[str], Place] = event_feed.start_now,
     start_at: Callable[[str, int], Place] = event_feed.start_at,
 ) -> Start:
-    """Returns the start that the parameter `after` stands for. Raises InvalidArgument.
-
-    A reader that wants more than the events of tasks passes its own functions for `now` and for a timestamp.
-    """
     namespace_id = principal.namespace_id
     if after is None:
-        place = Place(0)  # Position 0 precedes every event, so the feed starts at the oldest one that is retained.
+        place = Place(0)
     elif after == NOW:
         place = start_now(namespace_id)
     elif _NEGATIVE.fullmatch(after):

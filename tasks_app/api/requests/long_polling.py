@@ -18,7 +18,6 @@ ENVIRON_ENABLED: Final = "orbit.long_polls"  # set in `request.META` by a server
 
 
 def earlier_wait(request: HttpRequest) -> dict[str, Any]:
-    """Returns what this request asked the server to watch, or an empty dict on its first run."""
     return request.META.get(ENVIRON_WAIT) or {}
 
 

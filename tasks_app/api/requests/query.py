@@ -18,8 +18,6 @@ _VALUE_LENGTH_MAX: Final = 2048
 
 
 class Query:
-    """The parameters of one request. An absent parameter reads as None."""
-
     def __init__(self, values: dict[str, list[str]]) -> None:
         self._values = values
 
@@ -36,14 +34,12 @@ class Query:
         return None if text is None else require_id(name, text)
 
     def names(self, name: str, *, count_max: int) -> list[str]:
-        """The values of a repeatable parameter, without duplicates."""
         given = dict.fromkeys(self._values.get(name, ()))
         if len(given) > count_max:
             raise InvalidArgument.field(name, f"must have at most {count_max} values", maximum=count_max)
         return [require_name(name, text) for text in given]
 
     def instant(self, name: str) -> int | None:
-        """Microseconds since the epoch."""
         text = self.text(name)
         try:
             return None if text is None else parse_rfc3339(text)
@@ -66,7 +62,6 @@ class Query:
         return None if text is None else text == "true"
 
     def choices(self, name: str, allowed: Sequence[str]) -> list[str]:
-        """The values of a repeatable parameter, without duplicates and in the order of `allowed`."""
         chosen = set(self._values.get(name, ()))
         if not chosen.issubset(allowed):
             raise InvalidArgument.field(name, f"must be one of {', '.join(allowed)}", allowed=list(allowed))
@@ -87,7 +82,7 @@ def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
         raise InvalidArgument("the query must be valid UTF-8") from None
     except ValueError:
         raise InvalidArgument(f"the query must have at most {_PARAMETERS_MAX} parameters") from None
-    # An unknown name is echoed in the response, so it is escaped and shortened. `[1:-1]` drops the quotes of `ascii()`.
+    # An unknown name is echoed in the response, so it is escaped and shortened.
     faults = [
         {"field": ascii(name)[1:-1][:64], "reason": "is not a known parameter"} for name in values if name not in known
     ]

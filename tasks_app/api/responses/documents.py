@@ -1,7 +1,4 @@
-"""Turns domain objects into the JSON documents of the API, with one function for each kind of object.
-
-`shapes.py` declares their members. Most are attributes of the object, and these functions supply the others.
-"""
+"""Turns domain objects into the JSON documents of the API, with one function for each kind of object."""
 
 import json
 from collections.abc import Sequence
@@ -31,7 +28,6 @@ from tasks_app.wire.strict_json import JsonNode, parse_document
 
 
 def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = None) -> Document:
-    """Serializes a full task. `waiting` explains why it has not started."""
     wait_reason = None if waiting is None else waiting_document(waiting)
     error = None if task.error is None else RawJson(task.error)
     payload = task.payload or "null"
@@ -40,7 +36,6 @@ def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = N
 
 
 def task_summary(task: TaskView, policy: Policy) -> Document:
-    """Serializes a task for a list: without `payload`, `error.details` and, unless it was asked for, `result`."""
     error = None if task.error is None else _error_summary(parse_document(task.error))
     return write(shapes.TaskSummary, task, error=error, **_computed(task, policy))
 
@@ -69,10 +64,7 @@ def receipt_document(receipt: Receipt) -> Document:
 
 
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
-    """Serializes the results of a batch, with a count per status, because a 200 does not mean that all succeeded.
-
-    Each result has its item's name in the member `member`, such as a submission's "idempotency_key".
-    """
+    """Serializes the results of a batch, with a count per status, because a 200 does not mean that all succeeded."""
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
         item: Document = {"index": index, member: name, "status": result.verdict.value}
@@ -80,7 +72,7 @@ def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[s
             item["receipt"] = receipt_document(result.receipt)
         elif result.error is not None:
             item["error"] = result.error.as_json()
-        else:  # The batch ended before this item.
+        else:
             item["error"] = {"code": batches.STOPPED_CODE, "message": batches.STOPPED_MESSAGE}
         items.append(item)
     summary = {verdict.value.lower(): sum(result.verdict is verdict for result in results) for verdict in Verdict}
@@ -93,15 +85,14 @@ def waiting_document(waiting: Waiting) -> Document:
 
 
 def step_document(step: Step) -> Document:
-    """Serializes a step. `result` is present once it is done, and `begun_at` if it must not run twice."""
     state = "OPEN" if step.state == StepState.OPEN else "DONE"
     return write(shapes.Step, step, state=state, result=None if step.done_at is None else step.result or "null")
 
 
 def attempt_document(attempt: Attempt, now_us: int) -> Document:
     late_report = None
-    if attempt.late_report is not None:  # A worker has reported an outcome after the attempt had been ended.
-        report = {"result": None, "error": None} | json.loads(attempt.late_report)  # Both are strings of JSON text.
+    if attempt.late_report is not None:
+        report = {"result": None, "error": None} | json.loads(attempt.late_report)
         late_report = write(shapes.LateReport, None, **report, received_at=attempt.late_report_at)
     still_running = is_still_reported(attempt, now_us)
     return write(shapes.Attempt, attempt, attempt=attempt.number, late_report=late_report, still_running=still_running)
@@ -154,7 +145,6 @@ def firing_document(firing: PlanFiring) -> Document:
 
 
 def statistics_document(stats: QueueStatistics, head: Waiting | None) -> Document:
-    """Serializes queue statistics. `head` explains why the first task is waiting, or is None if no task is."""
     next_at = None if stats.next_start_at is None else format_rfc3339(stats.next_start_at)
     budget = {"left": stats.starts_left, "next_at": next_at}
     return {

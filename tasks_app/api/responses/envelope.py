@@ -21,7 +21,6 @@ class RawJson:
 
 
 def success(request_id: str, data: bytes) -> bytes:
-    """Wraps `data`, a document that `dump` has already serialized, in the envelope."""
     return b'{"request_id":"%s","data":%s}' % (request_id.encode("ascii"), data)
 
 
@@ -30,7 +29,6 @@ def failure(request_id: str, error: OrbitError) -> bytes:
 
 
 def dump(document: Any) -> bytes:
-    """Serializes the document as UTF-8 JSON, preserving key order and embedding each `RawJson` verbatim."""
     texts: list[str] = []
 
     def placeholder(value: Any) -> str:

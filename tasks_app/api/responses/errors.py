@@ -45,7 +45,6 @@ STATUS: Final[Mapping[str, int]] = {
 
 
 def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """Builds the error response for any exception. Only INTERNAL is logged with a traceback."""
     error = _translated(exception)
     if isinstance(error, errors.Internal):
         logger.error(
@@ -60,13 +59,12 @@ def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 
 def refusal_response(request: HttpRequest, error: errors.OrbitError) -> HttpResponse:
-    """Builds the response for one of Orbit's errors. Unlike `refuse`, it neither logs nor counts the error."""
     status = STATUS[error.code]
     response = HttpResponse(failure(context_of(request).request_id, error), status=status, content_type=JSON)
     response["Cache-Control"] = "no-store"
     response._has_been_logged = True  # type: ignore[attr-defined]  # or Django logs a warning for each refusal
     if error.retry_after_ms is not None and status in (429, 503):
-        response["Retry-After"] = str(-(-error.retry_after_ms // 1000))  # in seconds, rounded up
+        response["Retry-After"] = str(-(-error.retry_after_ms // 1000))
     if status == 401:  # RFC 6750 asks for an error code only if the request had a credential.
         has_credential = "HTTP_AUTHORIZATION" in request.META
         response["WWW-Authenticate"] = 'Bearer error="invalid_token"' if has_credential else "Bearer"
@@ -121,9 +119,6 @@ def unserved_socket(request: HttpRequest) -> HttpResponse:
     """Explains that a WebSocket's path is not served here. A server with the matching role answers before Django."""
     message = "this server does not serve this WebSocket: connect to `manage.py orbit_serve` with the matching role"
     return refusal_response(request, errors.NotFound(message))
-
-
-# -- Django's own error pages, for requests that never reach a view: `handler400` … `handler500` of the project
 
 
 def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:

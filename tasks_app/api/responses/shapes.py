@@ -1,7 +1,6 @@
 """Declares the documents of the API's objects. `write` builds one from an object, and the schema is derived from it.
 
-A member with a default is omitted while it has that value or None. `documents.py` supplies the members that are not
-attributes of the object.
+A member with a default is omitted while it has that value or None.
 """
 
 from collections.abc import Callable
@@ -27,12 +26,10 @@ Document = dict[str, Any]
 
 
 def _written_by(convert: Callable[[Any], Any], **keywords: Any) -> Meta:
-    """How the object's value becomes the member's, and the member's JSON Schema keywords."""
     return Meta(extra={"write": convert}, extra_json_schema=keywords)
 
 
 def _described_as(name: str) -> Meta:
-    """A member that is stored or built as JSON. `schema_components` has its schema under this name."""
     return Meta(extra_json_schema=ref(name))
 
 
@@ -41,7 +38,7 @@ Revision = Annotated[declarations.Revision, _written_by(str)]
 Flag = Annotated[bool, _written_by(bool)]
 Count = Annotated[int, Meta(ge=0)]
 Positive = Annotated[int, Meta(ge=1)]
-Json = Annotated[Raw, _written_by(RawJson)]  # from its stored text
+Json = Annotated[Raw, _written_by(RawJson)]
 UserJson = Annotated[Json, doc("Any JSON value. Numbers are preserved exactly.")]
 State = Annotated[str, choice(TaskState.values)]
 Rate = Annotated[StartRate | None, _written_by(lambda rate: dict(zip(StartRate.__struct_fields__, rate, strict=True)))]
@@ -50,7 +47,6 @@ PayloadHidden = Annotated[bool, doc("If the credential lacks `plans:read`, `defi
 
 
 def write(shape: type[Message], source: object, /, **given: Any) -> Document:
-    """Returns the document with the `given` members, and the attributes of `source` for the others."""
     document: Document = {}
     for name, is_required, default, convert in _members(shape):
         value = given[name] if name in given else getattr(source, name)

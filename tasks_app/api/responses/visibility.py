@@ -24,11 +24,10 @@ from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
 from tasks_app.states import Action
 from tasks_app.wire.strict_json import parse_document
 
-_LISTS_OF_TASKS = ("holders", "unknown_children")  # the members of `Waiting.detail` that list task IDs
+_LISTS_OF_TASKS = ("holders", "unknown_children")
 
 
 def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False) -> Document:
-    """Returns the document of a whole task. A hidden payload is null, because the schema requires that member."""
     (view,) = tasks(principal, [view])
     if view.is_sensitive and not reveal:
         view = replace(view, payload=None)
@@ -39,10 +38,7 @@ def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = 
 
 
 def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
-    """Returns the tasks without the IDs of parents and plans that are outside the scope.
-
-    The links between a replay and its source need no check, because both tasks are always in the same queue.
-    """
+    """Hides the IDs of parents and plans outside the scope. A replay and its source are always in the same queue."""
     if principal.queue_scope is None:
         return views
     parents = _tasks_in_scope(principal, {view.parent_task_id for view in views if view.parent_task_id})
@@ -60,10 +56,7 @@ def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]
 
 
 def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None:
-    """Returns the reason why a task waits, without the IDs of tasks that are outside the scope.
-
-    If IDs are removed from a list such as `holders`, the new member `holders_hidden` says how many.
-    """
+    """If IDs are removed from a list such as `holders`, the new member `holders_hidden` says how many."""
     if wait_reason is None or principal.queue_scope is None:
         return wait_reason
     detail = dict(wait_reason.detail)
@@ -94,7 +87,7 @@ def plan_version(principal: Principal, version: PlanVersion) -> Document:
 
 
 def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> tuple[Sequence[PlanFiring], int | None]:
-    """Filters a page of one plan's firings by scope. `page` has the firings and the position of the next page.
+    """Filters a page of one plan's firings by scope.
 
     Each version of a plan names its own queue, so an earlier version may have fired into a queue outside the scope.
     """
@@ -130,7 +123,6 @@ def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tupl
 
 
 def _with_readable_definition(principal: Principal, document: Document, raw: str) -> Document:
-    """Returns the document, with the definition's `task.payload` set to null unless the caller has `plans:read`."""
     if principal.may(Action.PLANS_READ):
         return document
     members = parse_document(raw).members()

@@ -7,6 +7,4 @@ the view:
     self.query       the query string, in which only the declared parameters are allowed
     self.document    the JSON body; `self.body(X)` checks it against the declaration `X`, and returns it as one
     self.http        Django's `HttpRequest`, for headers
-
-The functions of `visibility` remove from a response what the credential may not see.
 """

@@ -37,7 +37,7 @@ _ALERT: Final = response_object(
 
 class AlertClaim(Message):
     kind: Annotated[str, choice(relaying.KINDS)] = Kind.INCIDENTS.value
-    latest_at: Omittable[Timestamp] = None  # for REFUSALS only: the latest refusal in the worker's outbox
+    latest_at: Omittable[Timestamp] = None
 
 
 class AlertsClaim(Endpoint):

@@ -41,13 +41,11 @@ from tasks_app.shared.task_fields import Priority, QueueChoice
 from tasks_app.states import Action, TaskState
 from tasks_app.wire.json_schema import ref
 
-WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done and a cursor
+WORK_SECONDS: Final = 2.0
 _STATES: Final = sorted(state.value for state in CANCELABLE)
 
 
 class Selection(Message, kw_only=True):
-    """The members that the requests share which act on one page of the tasks that match a filter."""
-
     queue: Omittable[QueueChoice] = None
     queue_id: Omittable[Id] = None
     handler: Omittable[Filter] = None

@@ -72,7 +72,6 @@ _generating = threading.Lock()  # drf-spectacular's generator changes shared sta
 
 
 def openapi_document() -> bytes:
-    """The OpenAPI 3.1 document of this process; its URLs never change while it runs."""
     with _generating:
         return _public_document()
 
@@ -83,7 +82,6 @@ def _public_document() -> bytes:
 
 
 def full_document() -> Schema:
-    """Generates the document with the routes that only the SDK uses."""
     return dict(json.loads(_encode(SchemaGenerator().get_schema(request=None, public=True))))
 
 
@@ -93,7 +91,6 @@ def _encode(document: object) -> bytes:
 
 @safe_only
 def openapi(request: HttpRequest) -> HttpResponse:
-    """Serves the document. `@safe_only` allows only GET and HEAD."""
     body = openapi_document()
     # If Orbit is served below a path prefix, clients must put that prefix before the document's paths.
     if prefix := get_script_prefix().rstrip("/"):
@@ -107,8 +104,6 @@ def openapi(request: HttpRequest) -> HttpResponse:
 
 
 class SwaggerPage(SpectacularSwaggerSplitView):
-    """Loads its scripts and styles from this server's static files; none is inline."""
-
     url_name = "openapi"
     template_name = "tasks_app/docs/swagger.html"
 

@@ -40,7 +40,7 @@ class DueWorkRequest(Message):
     worker_name: Name
     queue_ids: _QueueIds
     handlers: Annotated[list[HandlerVersion], count(0, limits.HELLO_HANDLERS_MAX)]
-    resource_keys: bool = True  # whether the worker takes tasks with a resource key
+    resource_keys: bool = True
 
 
 class AdvanceRequest(Message):

@@ -27,14 +27,13 @@ FROM_ACCEPTANCE: Final = Parameter(
 
 
 def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
-    """Returns each item's enqueue time by the database's clock, or Nones without the header. Raises InvalidArgument."""
+    """Returns each item's enqueue time by the database's clock, or Nones without the header."""
     parts = _parts(request, _HEADER)
     if not parts:
         return [None] * items
     if len(parts) != items + 1 or not all(map(_TIME.fullmatch, parts)):
         raise InvalidArgument.field(_HEADER, f"must be {_FORMAT}")
     sent_at, *times = map(int, parts)
-    # The sender's clock may differ from the database's.
     correction = clock_correction(sent_at)
     return [time + correction for time in times]
 

@@ -27,7 +27,6 @@ TAG: Final = "events"
 
 class _Events(Endpoint):
     def serialize(self, event: Event, since: int = 0, complete_from: int = 0) -> Document:
-        """Serializes an event, with the cursor from which `GET /v1/events?after=` continues behind it."""
         place = event.event_id if event.position is None else Place(event.position, since)
         return event_document(event, feed_cursor(self.principal, place, complete_from))
 
@@ -97,7 +96,6 @@ class Feed(_Events):
         response = self.respond(document)
         if not items:
             watched = {"namespace_id": self.principal.namespace_id, "complete_from": complete_from, **end._asdict()}
-            # When the server runs the request again, `_start` gets `end` back from `earlier_wait`.
             long_polling.hold(self.http, response, wait_ms, kind="events", **watched)
         return response
 

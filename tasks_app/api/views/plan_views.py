@@ -89,7 +89,7 @@ class DeclaredPlan(PlanRequest):
 
 class SyncedTask(Message):
     handler: Name
-    queue: Omittable[Name] = None  # its name or its ID
+    queue: Omittable[Name] = None
     aliases: _Aliases = ()
 
 
@@ -106,13 +106,13 @@ class PlanRefresh(Message):
 
 class PlanSyncRequest(Message):
     source: Name  # the program, whose name stays the same across deploys
-    worker_id: Id  # random, and kept while the process runs
+    worker_id: Id
     plans: Annotated[list[DeclaredPlan], count(0, syncing.PLANS_MAX)]
     # Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.
     tasks: Annotated[tuple[SyncedTask, ...], count(0, syncing.TASKS_MAX)] = ()
     # It changes with the options of `tasks`. The newest worker that sends it gets `to_refresh`.
     options_digest: Omittable[str] = None
-    refreshes: Annotated[tuple[PlanRefresh, ...], count(0, refreshing.PLANS_MAX)] = ()  # answers to `to_refresh`
+    refreshes: Annotated[tuple[PlanRefresh, ...], count(0, refreshing.PLANS_MAX)] = ()
     stopping: bool = False  # True in the last request of a worker, which changes no plan
 
 
@@ -223,7 +223,6 @@ class PlansSync(Endpoint):
             (plan.name, _definition(self.principal, node)) for plan, node in zip(body.plans, nodes, strict=True)
         ]
         if body.stopping:
-            # The worker's declarations stop counting, so that another worker's can take effect. No plan changes.
             synced = syncing.withdraw(self.principal, body.worker_id)
         else:
             synced = syncing.sync(

@@ -214,7 +214,7 @@ class QueueKeys(Endpoint):
     def post(self, request: Request, queue_id: str) -> HttpResponse:
         body = self.body(QueueKeyRequest)
         given = body.changes(without="key")
-        defaults = KeySettings()._asdict()  # Each omitted setting is reset to this value.
+        defaults = KeySettings()._asdict()
         if given:
             # Changing another setting must not resume a paused key. A request without any setting resets everything,
             # including the pause.

@@ -96,7 +96,6 @@ class TasksRunNow(Endpoint):
         binding = self._binding(criteria, is_dry_run=body.dry_run)
         as_of, after = _as_of(body), None
         if body.cursor is not None:
-            # The cursor has the first request's `as_of`, which replaces the one in this request.
             as_of, after = unsign_cursor(body.cursor, binding)
         revisions_by_id, position = run_now.select_page(self.principal, criteria, as_of=as_of, after=after)
         made_due = 0

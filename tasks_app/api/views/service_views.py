@@ -25,11 +25,7 @@ def live(request: HttpRequest) -> HttpResponse:
 
 @safe_only
 def ready(request: HttpRequest) -> HttpResponse:
-    """Readiness probe. Returns 503 with the reasons if the node is not ready.
-
-    `?verbose` lists every check, and `?roles` the roles of all running nodes.
-    """
-    found = readiness.findings()  # maps each check's name to its problem, or to None if it passed
+    found = readiness.findings()
     reasons = [f"{name}: {problem}" for name, problem in found.items() if problem is not None]
     document: dict[str, Any] = {"status": "unavailable", "reasons": reasons} if reasons else {"status": "ok"}
     if "verbose" in request.GET:

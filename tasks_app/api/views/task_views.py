@@ -1,9 +1,4 @@
-"""Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
-
-These are REST framework views, but they use neither `request.data` nor serializers. A payload is stored exactly as it
-was sent, and ordinary parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown
-fields and converts types, all of which Orbit refuses (docs/internals/decisions/server.md).
-"""
+"""Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks."""
 
 import contextlib
 import time
@@ -93,10 +88,7 @@ ACCEPTED_RESPONSES: Final = {
 
 
 class TaskEndpoint(Endpoint):
-    """Adds what the views that submit or change tasks share: building a submission, and responding with the task."""
-
     def accepted(self, receipt: Receipt, task: TaskView | None) -> HttpResponse:
-        """Responds with a receipt. If `task` is not given, its current state is read, unless it has been pruned."""
         task = task or reads.find(self.principal, receipt.task_id)
         data = {
             "task": None if task is None else visibility.task(self.principal, task),
@@ -116,10 +108,6 @@ class TaskEndpoint(Endpoint):
         *,
         from_acceptance: bool = False,
     ) -> Submission:
-        """Builds the submission of a validated task.
-
-        A task's delay and deadline count from `enqueued_at`, when it entered an outbox, unless `from_acceptance`.
-        """
         content_digest = digest(submit, self.principal.policy)
         return Submission(
             key,
@@ -147,8 +135,6 @@ class TaskEndpoint(Endpoint):
 
 
 class Tasks(TaskEndpoint):
-    """Submits a task, or lists tasks."""
-
     @operation(
         "submit_task",
         action=Action.TASKS_SUBMIT,
@@ -166,7 +152,6 @@ class Tasks(TaskEndpoint):
     def post(self, request: Request) -> HttpResponse:
         key = self.idempotency_key()
         (submit,) = queues.with_ids(self.principal, [read_task(self.document)])
-        # Concurrent submissions with the same credential share one transaction.
         accepted = accept_batched(self.principal, self.submission(key, submit))
         return self.accepted(accepted.receipt, accepted.task)
 
@@ -222,8 +207,6 @@ class Tasks(TaskEndpoint):
 
 
 class TaskBatch(TaskEndpoint):
-    """Submits many tasks, each of which is accepted or refused independently."""
-
     @operation(
         "submit_task_batch",
         action=Action.TASKS_SUBMIT,
@@ -275,7 +258,7 @@ class TaskBatch(TaskEndpoint):
         """Refuses the whole request if no item was accepted because the credential or the database is unusable.
 
         With a cached principal, a revoked credential or an outage would otherwise give a 200 in which every item has
-        failed. A verdict here is the result of one item. Its UNKNOWN is not the task state: the task may exist or not.
+        failed.
         """
         if batches.Verdict.ACCEPTED in verdicts or is_over():
             return
@@ -289,8 +272,6 @@ class TaskBatch(TaskEndpoint):
 
 
 class Task(Endpoint):
-    """Returns one task. With `wait_ms`, the server holds the response until the task changes."""
-
     @operation(
         "get_task",
         action=Action.TASKS_READ,
@@ -326,18 +307,15 @@ class Task(Endpoint):
             if message is not None:
                 document["progress"]["message"] = message
         response = self.respond_with_etag({"task": document})
-        # A long poll can run this method several times. In a later run, `earlier_wait` returns `watched`.
-        if seen_revision is None:  # Use the revision that the task had when the request first ran, before any wait.
+        if seen_revision is None:
             seen_revision = long_polling.earlier_wait(self.http).get("baseline", task.revision)
-        if task.revision <= seen_revision:  # The client has seen this revision, so wait for the next one.
+        if task.revision <= seen_revision:
             watched = {"task_id": task_id, "revision": task.revision, "baseline": seen_revision}
             long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
         return response
 
 
 class TaskSteps(Endpoint):
-    """Lists the recorded steps of a task."""
-
     @operation(
         "list_task_steps",
         action=Action.TASKS_READ,
@@ -353,8 +331,6 @@ class TaskSteps(Endpoint):
 
 
 class TaskAttempts(Endpoint):
-    """Lists the attempts of a task."""
-
     @operation(
         "list_task_attempts",
         action=Action.TASKS_READ,
@@ -382,8 +358,6 @@ class CancelRequest(Message):
 
 
 class TaskCancel(TaskEndpoint):
-    """Cancels a task, and its descendants if the caller asks for that or the task is a flow."""
-
     @operation(
         "cancel_task",
         action=Action.TASKS_CANCEL,
@@ -414,8 +388,6 @@ class SignalRequest(Message):
 
 
 class TaskSignal(TaskEndpoint):
-    """Sends a signal to a task."""
-
     @operation(
         "signal_task",
         action=Action.TASKS_SIGNAL,
@@ -481,8 +453,6 @@ class ReconcileRequest(Message):
 
 
 class TaskReconcile(TaskEndpoint):
-    """Records the caller's decision about a task whose outcome is UNKNOWN."""
-
     @operation(
         "reconcile_task",
         action=Action.TASKS_RECONCILE,

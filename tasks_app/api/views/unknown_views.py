@@ -31,7 +31,7 @@ from tasks_app.shared.declarations import (
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, page, ref
 
-WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done
+WORK_SECONDS: Final = 2.0
 
 
 class UnknownTasks(Endpoint):
@@ -58,7 +58,6 @@ class UnknownTasks(Endpoint):
         def read(limit: int, after: str | None) -> tuple[list[UnknownTask], str | None]:
             if queue_id is not None:
                 queues.get(principal, queue_id)  # only to raise if the queue is unknown or outside the scope
-            # The empty string sorts before every task ID, so it starts the first page.
             matching = (
                 task
                 for task in incidents.unknown_tasks(principal.namespace_id, after=after or "", tag=tag)
@@ -67,7 +66,7 @@ class UnknownTasks(Endpoint):
                 and handler in (None, task.handler)
                 and incident_id in (None, task.incident_id)
             )
-            tasks = list(islice(matching, limit + 1))  # One extra task shows whether there is another page.
+            tasks = list(islice(matching, limit + 1))
             last_id = tasks[limit - 1].task_id if len(tasks) > limit else None
             return tasks[:limit], last_id
 

@@ -1,7 +1,6 @@
-"""JSON Schemas of the API's objects (2020-12, the dialect of OpenAPI 3.1).
+"""JSON Schemas of the API's stored JSON and results (2020-12, the dialect of OpenAPI 3.1).
 
-Those of objects are derived from `responses/shapes.py`, and `@operation` adds that of its body. The modules here
-describe the rest: stored JSON and the results of requests. Tests compare them with the responses.
+The schemas of objects and request bodies are derived from their declarations instead.
 """
 
 from typing import Final

@@ -26,7 +26,6 @@ ANY: Final[Schema] = {"description": "Any JSON value. Numbers are preserved exac
 # Explicit, because client generators turn a bare "object" into a type without members.
 OBJECT: Final[Schema] = {"type": "object", "additionalProperties": True}
 STATE: Final[Schema] = one_of(TaskState.values)
-# An idempotency key: printable ASCII without spaces.
 KEY: Final[Schema] = text(1, limits.REQUEST_HEADER_KEY_LENGTH_MAX, pattern="^[!-~]+$")
 PRIORITY: Final[Schema] = integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
 COUNT: Final[Schema] = {**INTEGER, "minimum": 0}
@@ -42,11 +41,9 @@ def _timestamp_fault(text: str) -> Fault | None:
 
 
 def instant_of(timestamp: str | None) -> int | None:
-    """Returns a `Timestamp` as microseconds since the epoch."""
     return None if timestamp is None else parse_rfc3339(timestamp)
 
 
-# The types of members that several requests have.
 Timestamp = Annotated[str, rule(_timestamp_fault, format="date-time")]
 Reason = Annotated[str, length(1, limits.REASON_LENGTH_MAX)]
 Filter = Annotated[str, printable(2048)]  # a name to look for; one that is too long to exist matches nothing

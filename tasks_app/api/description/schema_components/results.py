@@ -28,7 +28,6 @@ from tasks_app.wire.json_schema import (
     response_object,
 )
 
-# The members that explain why a task has not started. The statistics of a queue use them too.
 _WAITING: Final[Mapping[str, Schema]] = {
     "reason": one_of(reason.value for reason in Reason),
     "detail": described(
@@ -119,7 +118,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "A state is missing only if the request's `state` leaves it out.",
         ),
         backing_off=described(INTEGER, "The number of SCHEDULED tasks that are waiting for a retry."),
-        # The backlog is the due tasks that have not been claimed.
         backlog_by_priority={"type": "object", "additionalProperties": INTEGER},
         oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": INTEGER},
         starving_priorities=described(
@@ -129,7 +127,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         ),
         running=INTEGER,
         reserved=INTEGER,
-        # How many starts the queue's start rate allows now, and when it allows the next. Null without a start rate.
         start_budget=nullable(response_object(left=INTEGER, next_at=ref("Instant"))),
         head_waiting=nullable(
             described(response_object(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")

@@ -12,8 +12,6 @@ from tasks_app.models import ActorKind
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The actor of an audit entry: a credential (by id), an admin user (by name), a command, or Orbit itself."""
-
     kind: ActorKind
     name: str
     request_id: str | None = None

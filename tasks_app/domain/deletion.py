@@ -42,7 +42,6 @@ def delete_plan(
         plan, _ = plans.find(caller, plan_id)
         if plan.deleted_at is not None:
             return
-        # The first read took no lock, because a locking `find` raises NotFound for a deleted plan.
         plan, _ = plans.find(caller, plan_id, lock=True)
         if _is_declared_by_running_worker(tx, plan):
             message = (
@@ -70,7 +69,6 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         if queue.deleted_at is not None:
             return queue
         objections = list(_plans_in_the_way(caller, queue))
-        # This locks the queue and adds the servers' count parts to its row, so the next read has the exact counts.
         count_parts.close(tx, [queue_id])
         queue = queues.get(caller, queue_id, lock=True)
         objections += _tasks_in_the_way(queue)
@@ -90,7 +88,7 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
     submitting_plans = []
     for plan_id, name, raw in active.values_list("plan_id", "plan__name", "definition"):
-        definition = plans.read_stored(raw)  # None if it cannot be parsed
+        definition = plans.read_stored(raw)
         if definition is not None and definition.task.queue_id == queue.queue_id:
             submitting_plans.append((plan_id, name))
     if submitting_plans:
@@ -98,7 +96,7 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
         label = name if caller.may(Action.PLANS_READ) else plan_id
         message = f"the plan {label} submits to the queue; delete the plan or change its queue"
         yield FailedPrecondition.about("queue_id", "is used by a plan", message, plan_id=plan_id)
-    if len(submitting_plans) > 1:  # There may be thousands, so they are only counted.
+    if len(submitting_plans) > 1:
         yield FailedPrecondition(f"other plans submit to the queue too ({len(submitting_plans) - 1})")
 
 

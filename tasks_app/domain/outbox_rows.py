@@ -1,4 +1,4 @@
-"""Applies the rows that a relay carries from a project's outbox. `shared/outbox/rows.py` describes them.
+"""Applies the rows that a relay carries from a project's outbox.
 
 The calls of a request are accepted as a batch, and its cancels are one operation. Signals and changes of schedules are
 applied one by one. The rows of one task or schedule keep their order.
@@ -128,14 +128,13 @@ class Delivery:
     reread: Callable[[], Principal] | None = None
 
     def answers(self) -> list[Answer]:
-        """Applies the rows, and returns an answer for each. Raises InvalidArgument if the request itself is invalid."""
         body = read_message(self.document, OutboxRows)
         outbox, correction = body.outbox, clock_correction(body.sent_at)
         nodes = self.document.members()["rows"].elements()
         answers: dict[int, Answer] = {}
         calls: dict[int, Submission] = {}
         commands: dict[int, _Command] = {}
-        stopped: set[str | None] = set()  # the sequences with a call that waits for an upgrade
+        stopped: set[str | None] = set()
         for index, node in enumerate(nodes):
             try:
                 row = _read_row(node)
@@ -190,7 +189,7 @@ class Delivery:
         """Applies the rows up to each task's cancels, then all those cancels together, and then the rest."""
         subjects = self._subjects(rows)
         answers: dict[int, Answer] = {}
-        blocked: set[str] = set()  # the subjects with a row that must be sent again
+        blocked: set[str] = set()
         while rows:
             cancels: dict[int, CancelRequest] = {}
             behind_cancels: dict[int, _Command] = {}
@@ -229,7 +228,6 @@ class Delivery:
         return subjects | {index: row.reference for index, row in rows.items() if isinstance(row, _Schedule)}
 
     def _cancel(self, cancels: Sequence[tuple[str, CancelRequest]]) -> dict[str, Answer]:
-        """Applies the cancels as one operation, and returns an answer for each task."""
         requests: dict[str, CancelRequest] = {}
         for task_id, request in cancels:
             requests[task_id] = requests[task_id].combined_with(request) if task_id in requests else request
@@ -240,7 +238,7 @@ class Delivery:
         ):  # It is missing or out of scope. Canceling it alone says which.
             try:
                 cancel_task(self.principal, task_id, relayed_cancels.cancel_of(requests[task_id], self.actor))
-                answers[task_id] = Answer(Status.UNFINISHED)  # It has arrived meanwhile, and joins the next operation.
+                answers[task_id] = Answer(Status.UNFINISHED)
             except OrbitError as error:
                 answers[task_id] = _answer_to(error)
         return answers
@@ -281,7 +279,7 @@ class Delivery:
                 for name in row.deleted:
                     for plan_id in editing.ids_of(principal, name, renamed=task is None):
                         deletion.delete_plan(principal, plan_id, actor=self.actor, first=require_latest)
-        except PermissionDenied as error:  # Another relay may have the permission.
+        except PermissionDenied as error:
             return Answer(Status.LATER, code=error.code, message=error.message)
         return Answer(Status.DONE)
 

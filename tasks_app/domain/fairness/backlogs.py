@@ -39,7 +39,7 @@ class _KeyState(NamedTuple):
     share: int
     turn: int
     turn_at: int  # when the key got this turn; it breaks ties
-    opens_at: int  # OPEN, CLOSED, or the time from which claims consider the key again
+    opens_at: int
 
 
 class _Row(NamedTuple):
@@ -52,7 +52,7 @@ class _Row(NamedTuple):
 class _Queue(NamedTuple):
     has_fairness_keys: bool
     key_clock: int
-    keyless_turn: int  # the turn of the tasks without a key, which act as one key
+    keyless_turn: int
 
 
 class _Snapshot(NamedTuple):
@@ -77,7 +77,6 @@ def recompute(
 
 
 def apply(tx: Tx, changes: KeyChanges) -> None:
-    """Locks the queues and updates the rows of the changed keys. Raises KeyLimit."""
     _, statements = recompute(tx, changes)
     tx.script(statements)
 
@@ -94,7 +93,7 @@ def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
     It reads all ready tasks of the keys.
     """
     changes = KeyChanges()
-    changes.note_new_task(queue_id)  # so that the queue is marked as having fairness keys
+    changes.note_new_task(queue_id)
     for key in keys:
         sql = (
             "SELECT DISTINCT lane, handler_ref, tier FROM orbit_task"
@@ -106,11 +105,8 @@ def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
     apply(tx, changes)
 
 
-# -- Reading
-
-
 def _queries(tx: Tx, changes: KeyChanges, queue_ids: Collection[str], *, lock: bool) -> list[Query]:
-    """Selects the queues and their changed keys. The queues come first, so that the rest is read after the locks."""
+    """The queues come first, so that the rest is read after the locks."""
     queries: list[Query] = [
         (
             f"SELECT q.queue_id, q.has_fairness_keys, q.key_clock, q.keyless_turn, {key_gates.DEFAULT_COLUMNS}"
@@ -129,12 +125,10 @@ def _queries(tx: Tx, changes: KeyChanges, queue_ids: Collection[str], *, lock: b
 
 
 def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Sequence[Any]]]) -> list[Query]:
-    """Returns the statements that update the keys, given the results of `_queries`."""
     remaining = iter(results)
     queue_columns = {queue_id: columns for queue_id, *columns in next(remaining)}
     statements: list[Query] = []
     for queue_id, queue in changes.queues.items():
-        # The results are taken in the order, and under the conditions, in which `_queries` added the queries.
         settings = next(remaining) if queue.keys else []
         rows = _rows_by_key(next(remaining)) if queue.keys else {}
         counted_keys = _always_counted(queue)
@@ -155,9 +149,8 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
 
 
 def _always_counted(changes: QueueChanges) -> list[str]:
-    """Returns the changed keys whose reserved and running tasks are counted even if they have no limits.
-
-    Counting corrects a stale share. Keys that only had tasks claimed or ended change too often to be counted each time.
+    """Counting corrects a stale share. Keys that only had tasks claimed or ended change too often to be counted each
+    time.
     """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 
@@ -165,10 +158,10 @@ def _always_counted(changes: QueueChanges) -> list[str]:
 def gates_with_slots(
     tx: Tx, queue_id: str, idle: Mapping[str, KeyGate], shares: Mapping[str, int], changes: Mapping[str, KeyChange]
 ) -> dict[str, KeyGate]:
-    """Returns the gates with the slots that their keys occupy after this transaction's claims and finishes.
+    """Returns the gates with the slots that their keys occupy after this transaction.
 
-    Counting is slow on a busy queue, because the index still has the entries of tasks that have just ended. So only
-    keys with limits are counted. For any other key, the slots are worked out from its stored share.
+    Counting is slow on a busy queue, whose index still has the tasks that have just ended. So only keys with limits are
+    counted, and the slots of the others are worked out from their stored shares.
     """
     limited: dict[str, KeyGate] = {}
     adjusted: dict[str, KeyGate] = {}
@@ -190,7 +183,6 @@ def by_key_index(tx: Tx) -> str:
 
 
 def has_tasks_sql(tx: Tx) -> str:
-    """Returns a subquery that selects 1 if the `orbit_key_backlog` row with the alias `b` has a ready task."""
     return (
         f"SELECT 1 FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE t.queue_id = b.queue_id AND t.state = 'READY' AND t.fairness_key = b.fairness_key AND t.lane = b.lane"
@@ -214,17 +206,13 @@ def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
     return by_key
 
 
-# -- Deciding
-
-
 def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
-    """Returns the statements that update one queue's changed keys, their start budgets and its round robin."""
     now_us = tx.now_us
     gates = {key: _admit(gate, changes.keys[key], now_us) for key, gate in snapshot.gates.items()}
     queue, positions = _advance_round_robin(changes, snapshot, now_us)
 
     inserts: list[Sequence[Any]] = []
-    updates: dict[int, _KeyState] = {}  # by `backlog_ref`
+    updates: dict[int, _KeyState] = {}
     deletes: list[int] = []
     for key, gate in gates.items():
         turn, turn_at, _ = positions[key]
@@ -241,7 +229,6 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
             elif row.state != state:
                 updates[row.backlog_ref] = state
     if not queue.has_fairness_keys and (inserts or changes.has_new_tasks):
-        # The tasks without a key join the round robin together with the first key.
         queue = queue._replace(has_fairness_keys=True, keyless_turn=key_choice.next_turn(queue.key_clock, weight=1))
 
     changed_budgets = {
@@ -259,11 +246,10 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
 def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
     """Checks the transaction's claims and starts against a key's limits, and returns the gate with the starts spent.
 
-    The gate's counts already include the claimed tasks. Raises KeyLimit.
+    The gate's counts already include the claimed tasks.
     """
     budget = gate.budget
     if change.starts and budget is not None:
-        # In the bucket's unit, one start costs `per_us`.
         level = budget.level_now(now_us) - change.starts * budget.per_us
         if level < 0:
             raise KeyLimit
@@ -276,9 +262,7 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
 
 
 def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int) -> tuple[_Queue, dict[Key, Position]]:
-    """Returns the queue and the position of each changed key, after the claims."""
     queue = snapshot.queue
-    # The tasks without a key take part under the key None.
     positions: dict[Key, Position] = {None: Position(queue.keyless_turn, turn_at=0, weight=1)}
     for number, (key, gate) in enumerate(snapshot.gates.items()):
         # Each key gets a `turn_at` one microsecond after the last, which keeps keys that arrive together in order.
@@ -301,9 +285,6 @@ def opens_at(gate: KeyGate, now_us: int) -> int:
     if gate.closed_reason(now_us) is None:
         return OPEN
     return gate.next_start_at(now_us) or CLOSED
-
-
-# -- Writing
 
 
 def _row_statements(

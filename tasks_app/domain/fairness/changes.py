@@ -1,7 +1,6 @@
 """Collects what a transaction does to fairness keys, so that the keys' rows can be updated once, at its end.
 
-The ledger's last flush passes its `KeyChanges` to `backlogs.py`. Until then, claims and starts in the same transaction
-read it to allow for what is not written yet.
+Until then, claims and starts in the same transaction read it to allow for what is not written yet.
 """
 
 from collections import defaultdict
@@ -15,8 +14,6 @@ from tasks_app.states import Lane
 
 
 class Group(NamedTuple):
-    """The part of a key's claimable tasks that one row of `orbit_key_backlog` stands for."""
-
     lane: int
     handler_ref: int
     tier: int
@@ -26,10 +23,10 @@ class Group(NamedTuple):
 class KeyChange:
     groups: set[Group] = field(default_factory=set)  # those that gained a claimable task
     may_be_empty: bool = False  # a group may have lost its last task
-    slots: int = 0  # the change in reserved and running tasks
+    slots: int = 0
     slots_written: int = 0  # the part of `slots` that has been written to the task rows already
-    claimed: int = 0  # the number of tasks claimed
-    starts: int = 0  # the number of tasks started, which count against the key's start rate
+    claimed: int = 0
+    starts: int = 0
     has_new_settings: bool = False
 
     @property
@@ -49,18 +46,15 @@ class QueueChanges:
 
 
 class KeyChanges:
-    """The changes of one transaction, by queue. `bool()` of it is False if the transaction touches no key."""
-
     def __init__(self) -> None:
         self.queues: defaultdict[str, QueueChanges] = defaultdict(QueueChanges)
-        self._round_robins: dict[str, RoundRobin] = {}  # by queue, as the claim sees them
+        self._round_robins: dict[str, RoundRobin] = {}
 
     def __bool__(self) -> bool:
         return bool(self.queues)
 
     @property
     def only_free_slots(self) -> bool:
-        """Whether there are changes, and all only free slots. The ledger may then use `ended_attempts.py`."""
         if not self.queues:
             return False
         has_new_work = any(queue.turns or queue.has_new_tasks for queue in self.queues.values())
@@ -68,26 +62,23 @@ class KeyChanges:
         return not has_new_work and all(change.only_frees_slots for change in changes)
 
     def of(self, queue_id: str, key: str) -> KeyChange:
-        """Returns the key's `KeyChange`, to add to. The key now counts as changed, even if nothing is added."""
+        """Marks the key as changed, even if nothing is added to the result."""
         return self.queues[queue_id].keys[key]
 
     def for_queue(self, queue_id: str) -> dict[str, KeyChange]:
         return dict(self.queues[queue_id].keys) if queue_id in self.queues else {}
 
     def running_change(self, queue_id: str, key: str) -> int:
-        """Returns the change in the key's reserved and running tasks that the task rows do not show yet."""
         is_changed = queue_id in self.queues and key in self.queues[queue_id].keys
         return self.of(queue_id, key).unwritten_slots if is_changed else 0
 
     def note_new_task(self, queue_id: str) -> None:
-        """Records that a task with a key was inserted, in any state."""
         self.queues[queue_id].has_new_tasks = True
 
     def note_claimable(self, queue_id: str, key: str, group: Group) -> None:
         self.of(queue_id, key).groups.add(group)
 
     def note_opened(self, tasks: Iterable[Opened]) -> None:
-        """Records the tasks that became claimable because their resource key has a free permit."""
         for task in tasks:
             if task.fairness_key is not None:
                 group = Group(Lane.KEYED.value, task.handler_ref, task.tier)
@@ -99,7 +90,6 @@ class KeyChanges:
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
-        """Records that a task was claimed, which uses its key's turn. The tasks without a key share the key None."""
         round_robin = self._round_robins.get(queue_id)
         # If the claim has not read the round robin, the clock is None, and is worked out when the changes are written.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
@@ -110,7 +100,6 @@ class KeyChanges:
             change.starts += is_started
 
     def note_tasks_written(self) -> None:
-        """Records that the task rows now show all changes so far. The ledger calls this after each flush."""
         for queue in self.queues.values():
             for change in queue.keys.values():
                 change.slots_written = change.slots

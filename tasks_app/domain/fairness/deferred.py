@@ -25,17 +25,13 @@ CHANGES_MAX: Final = 500  # unwritten keys and turns of one queue; beyond this, 
 
 
 class Batch(NamedTuple):
-    """The committed changes to one queue's keys that its rows do not show yet."""
-
     keys: tuple[str, ...] = ()  # once for each transaction that has changed the key
-    turns: tuple[ServedKey, ...] = ()  # the key of each claimed task, in order
+    turns: tuple[ServedKey, ...] = ()
 
 
 class Unwritten:
-    """The changes that this server has committed but not written to the keys' rows, as one batch per queue."""
-
     def __init__(self) -> None:
-        self.wakeup = threading.Event()  # The job that writes the batches waits for it.
+        self.wakeup = threading.Event()
         self.queues_with_limits: set[str] = set()  # those in which some key was last seen with a limit or a pause
         self._batches: dict[str, Batch] = {}
         self._lock = threading.Lock()
@@ -73,10 +69,7 @@ def applies_to(queue_id: str) -> bool:
 
 
 def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> bool:
-    """Whether the changes can be deferred, because they affect only the order of keys without limits.
-
-    `locked_parts` names the queues whose parts the transaction is going to write.
-    """
+    """Returns whether the changes can be deferred. `locked_parts` names the queues whose parts will be written."""
     for queue_id, queue in changes.queues.items():
         if not applies_to(queue_id):
             return False
@@ -92,7 +85,7 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
         if moves_tasks and queue_id not in locked_parts:
             return False
     if unwritten.queues_with_limits.isdisjoint(changes.queues):
-        return True  # `apply` checks for limits that this server does not know of yet.
+        return True
     # A queue is known to have limits, so check now, and forget those queues that no longer have any.
     rows = tx.rows(*_limits_query(tx, changes))
     unwritten.queues_with_limits.difference_update(queue_id for queue_id, has_limits, _ in rows if not has_limits)
@@ -116,7 +109,6 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 
 def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
-    """Selects each changed queue, whether any of its keys has a limit or a pause, and whether a changed key has."""
     selects, params = [], []
     for queue_id, queue in changes.queues.items():
         is_affected = "FALSE"

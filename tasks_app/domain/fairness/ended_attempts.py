@@ -30,7 +30,6 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
-    """Returns the statement that lowers the shares of the keys without settings, whose weight is 1."""
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (
@@ -43,7 +42,6 @@ def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) ->
 
 
 def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
-    """Selects the rows of the keys that have settings of their own, or limits from their queue."""
     sql = (
         f"SELECT b.fairness_key, backlog_ref, share, opens_at, {key_gates.DEFAULT_COLUMNS}, {key_gates.KEY_COLUMNS}"
         f" FROM orbit_queue q JOIN orbit_key_backlog b{backlogs.by_key_index(tx)} ON b.queue_id = q.queue_id"
@@ -55,7 +53,6 @@ def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChang
 
 
 def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Sequence[Sequence[Any]]) -> None:
-    """Writes the shares of the keys in these rows, and reopens those that a freed slot lets start a task."""
     idle, shares = {}, {}
     for key, _, share, _, max_running, starts, per_ms, *settings in rows:
         idle[key] = key_gates.idle_gate(Defaults(max_running, starts, per_ms), KeyRow._make(settings))

@@ -21,7 +21,7 @@ from tasks_app.models import FairnessKey, Queue
 
 logger = logging.getLogger(__name__)
 
-REOPEN_BATCH: Final = 500  # rows that one transaction reads
+REOPEN_BATCH: Final = 500
 
 _IS_RESTRICTED = Q(paused=True) | Q(max_running__isnull=False) | Q(start_rate_starts__isnull=False)
 
@@ -62,7 +62,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
     changes = KeyChanges()
     changes.of(queue_id, key).has_new_settings = True
-    backlogs.apply(tx, changes)  # ranks the key again, and opens or closes it
+    backlogs.apply(tx, changes)
 
 
 def reopen_all(tx: Tx, queue_id: str) -> None:
@@ -71,8 +71,8 @@ def reopen_all(tx: Tx, queue_id: str) -> None:
     A claim checks the limits of each key that it considers, and closes those that may not start. A queue can have any
     number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
-    count_parts.wait_for_writers(tx, queue_id)  # as in `store`
-    last_key = _reopen_batch(tx, queue_id, after="")  # The empty string sorts before every key.
+    count_parts.wait_for_writers(tx, queue_id)
+    last_key = _reopen_batch(tx, queue_id, after="")
     if last_key is not None:
         tx.after_commit(partial(_reopen_rest, queue_id, last_key))
 

@@ -18,7 +18,7 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
     """Returns the statements that store the budgets. A row without settings expires when its bucket is full again."""
     if not budgets:
         return []
-    default_weight, is_paused = 1, False  # for a key that has no row yet
+    default_weight, is_paused = 1, False
     rows = []
     for key, budget in sorted(budgets.items()):
         tokens = tokens_of(budget, budget.level_at)
@@ -39,5 +39,4 @@ def tokens_of(budget: StartBudget, now_us: int) -> int:
 
 
 def full_at(budget: StartBudget, now_us: int) -> int:
-    """Returns the time at which the bucket is full again, if no further task starts."""
     return budget.next_at(now_us, budget.starts)

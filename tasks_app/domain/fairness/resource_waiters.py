@@ -7,7 +7,6 @@ from tasks_app.domain.limits import resource_keys
 
 
 def recheck(tx: Tx, resource_ref: int) -> None:
-    """Passes a resource key's free permits to its waiting tasks, and updates the fairness keys of those tasks."""
     changes = KeyChanges()
     now_claimable = resource_keys.recheck(tx, resource_ref)
     changes.note_opened(now_claimable)

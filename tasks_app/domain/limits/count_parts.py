@@ -1,8 +1,7 @@
 """Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/transactions.md).
 
 A limit needs the whole count in one row, so setting one closes the parts. A queue has parts exactly when its
-`parts_folded_at` is set. Parts are added and removed only while the queue's row is locked. A periodic job
-(`upkeep/count_parts.py`) decides when to open and fold them.
+`parts_folded_at` is set. Parts are added and removed only while the queue's row is locked.
 """
 
 import threading
@@ -32,7 +31,6 @@ LIMITS: Final = ("max_unfinished", "max_running")
 NODE_SILENCE_SECONDS_MAX: Final = 30
 # The `writer` of the part that the processes which are not servers share, such as management commands.
 _SHARED_WRITER: Final = ""
-# Matches a queue if neither it nor its application has one of `LIMITS`.
 _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "application__") for name in LIMITS})
 
 
@@ -46,13 +44,12 @@ class ProcessParts:
     """What this process knows about its parts. If that is wrong, an update matches no row, which causes a restart."""
 
     def __init__(self) -> None:
-        self.incarnation = ""  # set only in a server
-        self.parts: dict[str, Part] = {}  # by queue
+        self.incarnation = ""
+        self.parts: dict[str, Part] = {}
         self._written: set[str] = set()
         self._lock = threading.Lock()
 
     def parts_in(self, queue_ids: Collection[str]) -> dict[str, Part]:
-        """Returns this process's parts in those of the queues where it has one, in the order of their IDs."""
         parts = {}
         for queue_id in sorted(queue_ids):
             part = self.parts.get(queue_id)
@@ -61,12 +58,11 @@ class ProcessParts:
         return parts
 
     def note_written(self, queue_ids: Collection[str]) -> None:
-        """Notes the queues whose counts a transaction changes. The periodic job opens parts only in such queues."""
+        """The periodic job opens parts only in the queues that are noted here."""
         with self._lock:
             self._written.update(queue_ids)
 
     def take_written(self) -> set[str]:
-        """Returns the queues whose counts the process has changed since the last call."""
         with self._lock:
             written, self._written = self._written, set()
         return written
@@ -84,11 +80,7 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
     return sql, [unfinished, running, part.queue_id, part.writer]
 
 
-# -- Which queues have parts
-
-
 def eligible_queues(tx: Tx) -> QuerySet[Queue]:
-    """Returns the queues that should have parts: those without limits, provided that another server is running."""
     servers = _recently_seen_servers(tx).exclude(state=NodeState.STOPPED)
     has_other_server = Exists(servers.exclude(incarnation=this_process.incarnation))
     return Queue.objects.filter(_IS_UNLIMITED, has_other_server)
@@ -104,15 +96,10 @@ def _recently_seen_servers(tx: Tx) -> QuerySet[Node]:
 
 
 def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
-    """Returns an expression for a past time by the database's clock."""
     return RawSQL(f"{tx.now_sql} - {seconds * US_PER_SECOND}", ())  # noqa: S611 - the dialect's clock
 
 
-# -- Opening
-
-
 def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Gives this process a part in each of the queues that should have parts."""
     queues = lock_queues(tx, queue_ids)
     # Parts must not open while the application is getting a limit. The transaction that sets the limit locks the
     # application's queues, but misses a queue that is created meanwhile. So the application is locked here too.
@@ -129,7 +116,6 @@ def refresh_own_parts(queue_ids: Collection[str]) -> None:
 
 
 def _add_own_parts(tx: Tx, queues: LockedQueues) -> None:
-    """Inserts this process's missing parts in the locked queues. `this_process` learns of them after the commit."""
     if not queues:
         return
     # Without a recent heartbeat, a part under this server's name would look abandoned, so it uses the shared part.
@@ -145,9 +131,6 @@ def _add_own_parts(tx: Tx, queues: LockedQueues) -> None:
 def _forget_own_parts(queue_ids: Collection[str]) -> None:
     for queue_id in queue_ids:
         this_process.parts.pop(queue_id, None)
-
-
-# -- Folding and closing
 
 
 def fold(tx: Tx, queue_ids: Collection[str]) -> None:
@@ -191,7 +174,6 @@ def close_application(tx: Tx, application_id: str) -> None:
     """Closes the parts of all queues of an application, and locks it so that no part can be opened."""
     queues = Queue.objects.filter(application_id=application_id).values_list("pk", flat=True)
     close(tx, list(queues))
-    # `list` runs the query, which takes the lock.
     list(Application.objects.select_for_update().filter(pk=application_id).values_list("pk"))
     # A new queue may have been created, and have got parts, between the first `close` and the lock.
     close(tx, list(queues.exclude(parts_folded_at=None)))

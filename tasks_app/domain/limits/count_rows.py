@@ -8,8 +8,6 @@ from tasks_app.databases.transactions import Tx
 
 
 class Counts(NamedTuple):
-    """The numbers of unfinished and of running tasks, or a change to them. Reserved tasks count as running."""
-
     unfinished: int = 0
     running: int = 0
 
@@ -18,7 +16,7 @@ class Counts(NamedTuple):
 
 
 class LockedQueue(NamedTuple):
-    """A locked row of `orbit_queue`. Its `stored` counts do not include the parts."""
+    """The `stored` counts do not include the parts."""
 
     application_id: str
     has_parts: bool
@@ -29,8 +27,6 @@ LockedQueues = Mapping[str, LockedQueue]
 
 
 class LockedPart(NamedTuple):
-    """A row of `lock_parts_query`."""
-
     part_ref: int
     queue_id: str
     unfinished: int

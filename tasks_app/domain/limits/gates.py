@@ -21,8 +21,6 @@ HAS_FREE_PERMIT_SQL = (
 
 
 class Gate(NamedTuple):
-    """The limits of one queue or application. `running` counts both reserved and running tasks."""
-
     max_running: int | None
     running: int
     budget: StartBudget | None
@@ -43,12 +41,10 @@ class Gate(NamedTuple):
         return max(0, -(self.free_permits or 0))
 
     def after(self, running_change: int) -> Gate:
-        """Returns the gate as it will be after a change to `running` that is not written yet."""
         return Gate(self.max_running, self.running + running_change, self.budget)
 
 
 def gates_from(columns: Sequence[Any]) -> tuple[Gate, Gate]:
-    """Returns the gates of the queue and of its application, from the values of `GATE_COLUMNS`."""
     return _gate(*columns[: len(_COLUMNS)]), _gate(*columns[len(_COLUMNS) :])
 
 

@@ -26,7 +26,6 @@ class Holds:
         self._until[queue_id, key] = max(until, self._until.get((queue_id, key), 0))
 
     def covers(self, queue_id: str, key: str | None) -> bool:
-        """Whether this transaction has put the key, or its whole queue, on hold."""
         return (queue_id, None) in self._until or (queue_id, key) in self._until
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
@@ -48,11 +47,10 @@ class Holds:
 
 
 def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
-    """Returns the statement that stores a key's hold. A key without settings gets a row that expires with the hold."""
-    weight, is_paused, tokens_at = 1, False, 0  # the defaults, for a key that has no row yet
+    """A key without settings gets a row that expires with the hold."""
+    weight, is_paused, tokens_at = 1, False, 0
     row = (queue_id, key, weight, is_paused, tokens_at, until, until)
     sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [row])
-    # If the row exists, it keeps the later of each time.
     changes = {
         "held_until": "CASE WHEN {old} > {new} THEN {old} ELSE {new} END",
         "expires_at": "CASE WHEN {old} < {new} THEN {new} ELSE {old} END",  # A row with settings keeps its NULL.

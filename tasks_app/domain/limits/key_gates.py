@@ -24,14 +24,13 @@ DEFAULT_COLUMNS: Final = "q.key_max_running, q.key_start_rate_starts, q.key_star
 KEY_COLUMNS: Final = (
     "k.weight, k.paused, k.max_running, k.start_rate_starts, k.start_rate_per_ms, k.tokens, k.tokens_at, k.held_until"
 )
-# Whether any key of the queue has a limit or is paused.
 HAS_KEY_LIMITS_SQL: Final = (
     "(q.has_restricted_keys OR COALESCE(q.key_max_running, q.key_start_rate_starts) IS NOT NULL)"
 )
 
 
 class KeySettings(NamedTuple):
-    """The settings that a key has instead of its queue's defaults. None means that the default applies."""
+    """A key's own settings. None means that the queue's default applies."""
 
     weight: int = 1
     max_running: int | None = None
@@ -40,22 +39,20 @@ class KeySettings(NamedTuple):
 
 
 class ClosedReason(Enum):
-    PAUSED = "KEY_PAUSED"  # by the key's settings
+    PAUSED = "KEY_PAUSED"
     HELD = "KEY_HELD"
-    LIMIT = "KEY_LIMIT"  # `max_running` is reached.
+    LIMIT = "KEY_LIMIT"
     START_RATE = "KEY_START_RATE"
 
 
 class Defaults(NamedTuple):
-    """The values of `DEFAULT_COLUMNS`."""
-
     max_running: int | None
     starts: int | None
     per_ms: int | None
 
 
 class KeyRow(NamedTuple):
-    """The values of `KEY_COLUMNS`. All are None for a key without a row."""
+    """All values are None for a key without a row."""
 
     weight: int | None = None
     paused: bool | None = None
@@ -71,14 +68,14 @@ class KeyGate(NamedTuple):
     weight: int
     paused: bool
     max_running: int | None
-    budget: StartBudget | None  # None without a start rate
-    running: int  # reserved and running tasks
+    budget: StartBudget | None
+    running: int
     reserved: int  # each of these will use one start of the budget
-    held_until: int = 0  # 0 if the key has no hold
+    held_until: int = 0
 
     def allowance(self, now_us: int) -> int | None:
         """Returns how many more tasks may be claimed, or None without limits. It is negative above a limit."""
-        free = []  # what each limit leaves
+        free = []
         if self.max_running is not None:
             free.append(self.max_running - self.running)
         if self.budget is not None:
@@ -119,19 +116,16 @@ class KeyGate(NamedTuple):
         return 0 if self.max_running is None else max(0, self.running - self.max_running)
 
     def after(self, *, running: int, reserved: int) -> KeyGate:
-        """Returns the gate with these changes to its counts."""
         counts = self.running + running, self.reserved + reserved
         return KeyGate(self.weight, self.paused, self.max_running, self.budget, *counts, self.held_until)
 
 
 def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
-    """Returns a key's gate as if it had no reserved or running tasks. Its own settings override the defaults."""
     max_running = defaults.max_running if row.max_running is None else row.max_running
     starts, per_ms = (defaults.starts, defaults.per_ms) if row.starts is None else (row.starts, row.per_ms)
     budget = None
     if starts is not None and per_ms is not None:
         per_us = per_ms * US_PER_MS
-        # `StartBudget` counts one start as `per_us` units. A key without stored tokens has a full bucket.
         level = starts * per_us if row.tokens is None else row.tokens * per_us // TOKENS_PER_START
         budget = StartBudget(starts, per_us, level, row.tokens_at or 0)
     return KeyGate(
@@ -140,7 +134,6 @@ def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
 
 
 def read(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, KeyGate]:
-    """Returns the gate of each key, in one round trip and without locks."""
     if not keys:
         return {}
     defaults_query = f"SELECT {DEFAULT_COLUMNS} FROM orbit_queue q WHERE q.queue_id = %s", [queue_id]
@@ -176,7 +169,6 @@ def counts_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
 
 
 def with_counts(idle: Mapping[str, KeyGate], counts: Sequence[Sequence[Any]]) -> dict[str, KeyGate]:
-    """Adds the rows of `counts_query` to the gates."""
     gates = dict(idle)
     for state, key, count in counts:
         gates[key] = gates[key].after(running=count, reserved=count if state == TaskState.RESERVED else 0)

@@ -17,6 +17,5 @@ JOIN_SQL: Final = (
 
 
 def in_queue(tx: Tx, queue_id: str) -> frozenset[int]:
-    """Returns the numbers (`handler_ref`) of the handlers whose tasks must not start in this queue."""
     rows = tx.rows(f"SELECT h.handler_ref FROM orbit_queue q {JOIN_SQL} WHERE q.queue_id = %s", [queue_id])
     return frozenset(ref for (ref,) in rows if ref is not None)

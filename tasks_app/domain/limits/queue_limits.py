@@ -21,8 +21,8 @@ class QueueLimits(NamedTuple):
     has_key_limits: bool  # whether any fairness key has a limit, a pause or a hold
     queue: Gate
     application: Gate
-    paused_handlers: set[int]  # by `handler_ref`
-    held_until: int | None  # None unless the queue is held now
+    paused_handlers: set[int]
+    held_until: int | None
 
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
@@ -32,7 +32,6 @@ def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Qu
 
 
 def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
-    """Selects the same rows as `of_queues_query`, for the queues of these tasks."""
     queues = (
         f"SELECT DISTINCT queue_id FROM orbit_task{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})"
@@ -57,7 +56,7 @@ def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
                 paused,
                 has_keys,
                 has_key_limits or is_any_key_on_hold,
-                *gates_from(gates),  # `queue` and `application`
+                *gates_from(gates),
                 paused_handlers=set(),
                 held_until=held_until if is_queue_on_hold else None,
             )

@@ -4,8 +4,7 @@ The counters are columns of the queue and application rows, and are updated just
 because that order gave 1.7 times the throughput of the reverse. Each limit is part of the update's WHERE clause, so the
 row count shows whether the limit allowed the change.
 
-A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `upkeep/observation.py`
-and `orbit_check` find wrong counters by comparing them with the tasks.
+A decrement is never rejected: a counter that is too low stays at 0, and the task still ends.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -58,7 +57,7 @@ def counter_statements(
         statements.append(_row_statement("application", application_id, change, checks_limits=checks_limits))
 
     def check(row_counts: Sequence[int]) -> None:
-        row_ids = [*queue_rows, *parts, *application_rows]  # in the order of the statements
+        row_ids = [*queue_rows, *parts, *application_rows]
         unmatched = [row_id for row_id, count in zip(row_ids, row_counts, strict=True) if count != 1]
         queue_ids = [row_id for row_id in unmatched if row_id in queue_changes]
         for queue_id in queue_ids:
@@ -88,7 +87,7 @@ def _application_row_changes(
 def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
     """The update matches no row if an increment would exceed its limit, or if the queue has parts."""
     changes = []
-    guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""  # set while the queue has parts
+    guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""
     params: list[Any] = []
     for column, amount in change._asdict().items():
         if amount > 0:
@@ -101,12 +100,11 @@ def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: b
             params += [-amount, -amount]
     params.append(identity)
     if checks_limits:
-        params += [amount for amount in change if amount > 0]  # for the guard
+        params += [amount for amount in change if amount > 0]
     return f"UPDATE orbit_{kind} SET {', '.join(changes)} WHERE {kind}_id = %s{guard}", params
 
 
 def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
-    """Whether a limit explains an update that matched no row. The other cause is that the queue had parts."""
     queue = Queue.objects.only("parts_folded_at", "unfinished", *count_parts.LIMITS).get(pk=queue_id)
     if queue.parts_folded_at is not None:
         return False
@@ -151,11 +149,10 @@ class StartBudget:
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:
-        """Returns the earliest time at which this many starts are available. They must fit into the bucket."""
         missing = starts * self.per_us - self.level_now(now_us)
         if missing <= 0:
             return now_us
-        refill_us = -(-missing // self.starts)  # rounded up
+        refill_us = -(-missing // self.starts)
         return now_us + refill_us
 
 

@@ -7,8 +7,6 @@ only from certain queues and handlers, so that many are opened in each *group* w
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be opened is
 skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
-
-The column `held` counts the permits in use. It, the lane HELD and the holds of queues are unrelated to each other.
 """
 
 from collections import defaultdict
@@ -27,7 +25,7 @@ from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Lane, TaskState
 
 Group = tuple[str, int]  # (queue_id, handler_ref)
-_ORDER = "tier, dispatch_at, available_at, task_id"  # the dispatch order
+_ORDER = "tier, dispatch_at, available_at, task_id"
 _READY = TaskState.READY.value
 _EXTRA_KEYED_WAITERS = 8  # read beyond those that are needed, so that surplus KEYED waiters are found and hidden
 
@@ -37,8 +35,6 @@ class NoPermit(Exception):
 
 
 class Opened(NamedTuple):
-    """A task that has moved to the KEYED lane."""
-
     queue_id: str
     fairness_key: str | None
     handler_ref: int
@@ -46,10 +42,8 @@ class Opened(NamedTuple):
 
 
 class Changes:
-    """A transaction's changes to keys: permits acquired and released, and groups whose waiting tasks changed."""
-
     def __init__(self) -> None:
-        self.held: dict[int, int] = defaultdict(int)  # the change in permits in use, by `resource_ref`
+        self.held: dict[int, int] = defaultdict(int)
         # The part of `held` that may exceed the limit: a task that becomes UNKNOWN may still be running.
         self.forced: dict[int, int] = defaultdict(int)
         self.groups: dict[int, set[Group]] = defaultdict(set)
@@ -58,7 +52,6 @@ class Changes:
         return bool(self.held)
 
     def note(self, resource_ref: int, *, held: int, group: Group | None) -> None:
-        """Records that `held` permits were acquired (released, if negative), and that `group`'s waiters changed."""
         # `update_permits` locks every key with an entry, even 0, so none is made if nothing changes.
         if held or group is not None:
             self.held[resource_ref] += held
@@ -86,7 +79,6 @@ def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
 
 
 def _update_lanes(tx: Tx, resource_ref: int, groups: set[Group], *, held_change: int, free: int) -> list[Opened]:
-    """Opens and hides the waiters of a locked key. `groups` are those whose waiters the transaction has changed."""
     has_released = held_change < 0
     if has_released:
         groups = {*_waiting_groups(tx, resource_ref), *groups}  # A released permit affects all waiters.
@@ -117,7 +109,6 @@ def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
 
 
 def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
-    """Schedules a recheck of every key of the namespace that READY tasks wait for."""
     has_waiters = Exists(Task.objects.filter(resource=OuterRef("pk"), state=_READY))
     ResourceKey.objects.filter(has_waiters, namespace_id=namespace_id, recheck_at=None).update(recheck_at=tx.now_us)
 
@@ -185,7 +176,7 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
         " AND {after} ORDER BY queue_id, handler_ref LIMIT 1"
     )
     base = [resource_ref, _READY, Lane.HELD.value]
-    queue_id, handler_ref = "", -1  # sorts before every group
+    queue_id, handler_ref = "", -1
     while True:
         # Two seeks instead of a row comparison, which not every optimizer turns into a range.
         same_queue, next_queue = tx.queries(
@@ -223,7 +214,6 @@ def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free
 
 
 def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[_Waiter]:
-    """Returns at least the first `count` waiters of a group, in order, and a few more if they are KEYED."""
     index = tx.dialect.force_index("task_waiting_for_resource")
     arm = (
         f"SELECT task_id, lane, fairness_key, tier, dispatch_at, available_at FROM orbit_task{index}"
@@ -244,7 +234,6 @@ def _allowed_by_fairness_keys(tx: Tx, queue_id: str, waiters: Sequence[_Waiter])
 
 
 def _hide_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
-    """Moves all but the first `free` KEYED waiters of each group to the lane HELD."""
     index = tx.dialect.force_index("task_waiting_for_resource")
     rows = tx.rows(
         f"SELECT task_id, queue_id, handler_ref FROM orbit_task{index}"

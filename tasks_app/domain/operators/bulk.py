@@ -43,8 +43,8 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import BulkOperation, BulkVerb, Task
 
 SELECTED_MAX: Final = 100_000
-PART_MAX: Final = 5000  # tasks in one part
-BATCH_MAX: Final = 50  # results are stored after at most this many tasks
+PART_MAX: Final = 5000
+BATCH_MAX: Final = 50
 RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
@@ -55,7 +55,6 @@ RIGHTS: Final = {
 DECISIONS: Final = [decision.value for decision in bulk_reconciliation.DECISIONS]
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
 NOT_CANCELABLE: Final = "the task had already finished"
-# Why a task was skipped whose revision had changed, by verb.
 CHANGED: Final = {
     BulkVerb.REPLAY: "somebody dismissed or changed the task after it was selected",
     BulkVerb.DISMISS: "somebody dismissed or changed the task after it was selected",
@@ -66,7 +65,7 @@ _NOT_FINAL: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
 
 
 class Result(NamedTuple):
-    is_done: bool  # False if the action was refused
+    is_done: bool
     text: str  # the reason for a refusal, the ID of a replay's new task, CANCEL_REQUESTED, or empty
 
 
@@ -78,8 +77,6 @@ class _Item(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """An operation, with the totals of all its parts."""
-
     parts: Sequence[BulkOperation]
 
     @property
@@ -129,11 +126,8 @@ def confirm(
 ) -> str:
     """Stores a selection for the servers to run, and returns the operation's ID. The same key returns the same ID.
 
-    `seen` maps each selected task's ID to the revision that the operator saw.
-
-    `priority` is for REPLAY, `decision` for RESOLVE, and `children` makes CANCEL include descendants. `left_out` is the
-    number of further tasks that matched. Raises InvalidArgument if the selection is empty or too large, and
-    IdempotencyConflict if the key belongs to a different operation.
+    `seen` maps each task's ID to the revision that the operator saw, and `left_out` counts the further tasks that
+    matched. Raises IdempotencyConflict if the key belongs to a different operation.
     """
     operator.require(RIGHTS[verb])
     if verb is BulkVerb.RESOLVE and decision not in DECISIONS:
@@ -144,7 +138,6 @@ def confirm(
     _require_own(operator, namespaces.values())
     reason = clean_reason(reason)
     options = {"priority": priority, "children": children, "decision": decision}
-    # A repeated request must have the same values in these columns.
     request_columns = {"verb": verb, "actor": operator.name, "reason": reason, **options}
     ordered_ids = list(seen)
     if verb is BulkVerb.REPLAY:
@@ -177,7 +170,7 @@ def _operator_columns(operator: Operator) -> dict[str, str | None]:
     """Returns the columns from which `bulk_runner.py` works out the operator's permissions before each step."""
     application_id = None
     if operator.project_role and operator.application_ids:
-        application_id = min(operator.application_ids)  # A project's user has exactly one.
+        application_id = min(operator.application_ids)
     return {"run_by": operator.name, "run_role": operator.project_role, "run_application_id": application_id}
 
 
@@ -201,8 +194,6 @@ def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> s
 
 
 def stop(operator: Operator, bulk_id: str) -> None:
-    """Stops a running operation after its current step. Raises the same errors as `get`."""
-
     def run(tx: Tx) -> None:
         if BulkOperation.objects.filter(BulkOperation.IS_RUNNING, pk=bulk_id).update(run_at=None):
             audit.write(tx, operator.actor, "bulk.stop", "bulk", bulk_id)
@@ -212,7 +203,6 @@ def stop(operator: Operator, bulk_id: str) -> None:
 
 
 def resume(operator: Operator, bulk_id: str) -> None:
-    """Continues a stopped operation in this operator's name. Raises the same errors as `get`."""
     progress = get(operator, bulk_id)
 
     def run(tx: Tx) -> None:
@@ -230,10 +220,7 @@ def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[
 
 
 def get(operator: Operator, bulk_id: str) -> Progress:
-    """Returns the operation's progress.
-
-    Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's.
-    """
+    """Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's."""
     keys = BulkOperation.objects.filter(pk=bulk_id).values_list("form_key", flat=True)
     progress = progress_of(first_or_not_found(keys, "no such bulk operation"))
     operator.require(RIGHTS[BulkVerb(progress.operation.verb)])
@@ -243,7 +230,6 @@ def get(operator: Operator, bulk_id: str) -> Progress:
 
 
 def progress_of(form_key: str) -> Progress:
-    """Finds an operation by the key of its form. Selections and results are loaded only on access."""
     return Progress(
         list(BulkOperation.objects.filter(form_key=form_key).defer("selection", "results").order_by("part"))
     )
@@ -264,7 +250,6 @@ def results_of(
     """Returns results by task ID, in the order of the selection. A task that has not been tried has None."""
     page: list[tuple[str, Result | None]] = []
     for part in progress.parts:
-        # `offset` counts from the start of the current part. A part that lies outside the page is not loaded.
         size = part.refused if only_refused else part.selected
         if offset < size and len(page) < limit:
             results = {task_id: Result(*result) for task_id, result in json.loads(part.results).items()}
@@ -291,7 +276,7 @@ def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
         results, cancellations = _apply(part, namespace_id, items, operator.actor, is_over, is_final=True)
         if results or cancellations.descendants:
             _store(part.bulk_id, results, cancellations.descendants)
-        if len(results) < len(items):  # The time is up, or the database is unavailable.
+        if len(results) < len(items):
             break
     return progress_of(form_key)
 
@@ -305,7 +290,7 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
     for part in progress.parts:
         if part.first_pass == part.selected:
             continue
-        position = part.first_pass  # how many of the part's tasks the first pass has handled
+        position = part.first_pass
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
             results, cancellations = _apply(part, namespace_id, items, actor, is_over, is_final=False)
             handled = len(cancellations.leading([item.task_id for item in items]))
@@ -341,7 +326,6 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, list[_Item]]]:
 def _apply(
     part: BulkOperation, namespace_id: str, items: Sequence[_Item], actor: Actor, is_over: IsOver, *, is_final: bool
 ) -> tuple[dict[str, Result], Cancellations]:
-    """Applies the part's action, and returns the final results by task ID. `is_final` is False in a first pass."""
     selection = {} if is_over() else {item.task_id: item.revision for item in items}
     # `get` has checked the operator's permission, so the action runs with full access to the namespace.
     report = bulk_actions.run(operator_of(namespace_id), _verb(part, actor, is_final), selection, is_over=is_over)

@@ -29,21 +29,20 @@ def step() -> bool:
     first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
     if first is None:
         return False
-    bulk_id, user_name, role, application_id = (value or "" for value in first)  # NULL becomes "".
+    bulk_id, user_name, role, application_id = (value or "" for value in first)
     leased_rows = run_transaction(lambda tx: _lease(tx, bulk_id, user_name))
     if leased_rows is None:
         return False
-    # The user's permissions are read again for each step. Only a Django project's user has a role.
     operator = project_operator(user_name, role, application_id) if role else current_operator(user_name)
     until = time.monotonic() + STEP_SECONDS
     try:
         remaining = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until).remaining
-    except PermissionDenied, NotFound:  # The user has lost the permission, or access to a tenant.
+    except PermissionDenied, NotFound:
         run_idempotent_transaction(lambda tx: _deny(tx, leased_rows, bulk_id, user_name))
         return True
     # A step ends early with tasks left only if the database is unavailable. The caller should then pause.
     was_interrupted = remaining > 0 and time.monotonic() < until
-    # End the lease. If tasks remain, the next step is due now, behind the operations that have waited longer.
+    # If tasks remain, the next step is due now, behind the operations that have waited longer.
     run_idempotent_transaction(lambda tx: leased_rows.update(run_at=tx.now_us if remaining else None))
     return not was_interrupted
 
@@ -57,7 +56,6 @@ def _lease(tx: Tx, bulk_id: str, user_name: str) -> QuerySet[BulkOperation] | No
 
 
 def _deny(tx: Tx, leased: QuerySet[BulkOperation], bulk_id: str, user_name: str) -> None:
-    """Stops the operation because its user may no longer run it, unless the lease has been lost."""
     if leased.update(run_at=None, is_denied=True):
         reason = f"{user_name} does not have permission for this operation"
         audit.write(tx, audit.SYSTEM, "bulk.stop", "bulk", bulk_id, reason=reason)

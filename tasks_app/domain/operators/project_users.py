@@ -11,7 +11,7 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.models import Application, BulkOperation
 from tasks_app.shared.logins import Login, LoginRefused, Refusal
 
-NAME_LENGTH_MAX: Final = 150  # of the columns that store an actor
+NAME_LENGTH_MAX: Final = 150
 _ORBIT_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app")
 # These concern the whole server, not one application.
 _SERVER_MODELS: Final = ("node", "recoveryrun", "operatortenant")
@@ -47,7 +47,7 @@ def _name(application_name: str, login: Login) -> str:
     The ending keeps projects from imitating each other's users. The space keeps them from imitating an account on the
     server, whose name cannot contain one.
     """
-    # Unprintable characters become escape sequences. `[1:-1]` removes the quotes that `ascii` adds.
+    # Unprintable characters become escape sequences.
     user_name = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in login.user_name)
     identity = f"{application_name}/{quote(login.user_id, safe='@', errors='surrogatepass')}"
     if len(identity) > NAME_LENGTH_MAX * 2 // 3:  # leaves at least a third of the length for the user's name

@@ -25,8 +25,6 @@ from tasks_app.models import ActorKind, Application, Credential, Namespace, Oper
 
 
 class Right(Enum):
-    """An operator's permissions. The values are Django permissions, declared on the models that they apply to."""
-
     READ_PAYLOAD = "tasks_app.read_payload"
     SUBMIT_TASK = "tasks_app.submit_task"
     EXPORT_TASKS = "tasks_app.export_tasks"
@@ -58,7 +56,7 @@ class Operator:
     """A snapshot of an admin user. If they are restricted to some applications, all others appear not to exist."""
 
     name: str
-    rights: frozenset[str]  # Django permissions, `app.codename`
+    rights: frozenset[str]
     request_id: str | None = None
     application_ids: frozenset[str] | None = None  # the applications that they are restricted to; None for all
     project_role: str | None = None  # set for a Django project's user, who has one application and no account
@@ -68,11 +66,9 @@ class Operator:
         return Actor(ActorKind.USER, self.name, self.request_id)
 
     def may(self, right: Enum) -> bool:
-        """Whether the operator has the right, which is a member of `Right` or of another app's enum of permissions."""
         return right.value in self.rights
 
     def require(self, right: Enum) -> None:
-        """Raises PermissionDenied."""
         if not self.may(right):
             details = [{"field": "", "reason": "missing right", "right": right.value}]
             raise errors.PermissionDenied("you do not have permission for this action", details=details)
@@ -82,7 +78,7 @@ def allowed(operator: Operator, right: Right, target: Any) -> Principal:
     """The principal for the namespace of a row. Raises PermissionDenied, and NotFound for another tenant's row."""
     operator.require(right)
     require_own_namespace(operator, target.namespace_id, f"no such {target._meta.model_name}")
-    return credentials.operator_of(target.namespace_id)  # It may do everything in the namespace.
+    return credentials.operator_of(target.namespace_id)
 
 
 def require_own_namespace(operator: Operator, namespace_id: str, message: str) -> None:
@@ -93,14 +89,13 @@ def require_own_namespace(operator: Operator, namespace_id: str, message: str) -
 
 
 def clean_reason(reason: str) -> str:
-    """Returns the reason without surrounding whitespace. Raises InvalidArgument if it is empty or too long."""
     reason = reason.strip()
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
 
 
 def current_operator(name: str) -> Operator:
-    """Reads a user's permissions outside a request. A user who cannot use the admin site has none."""
+    """Reads a user's permissions outside a request."""
     user = User.objects.filter(username=name, is_active=True, is_staff=True).first()
     if user is None:
         return Operator(name, frozenset())
@@ -108,7 +103,6 @@ def current_operator(name: str) -> Operator:
 
 
 def application_ids_of(user_id: int) -> frozenset[str] | None:
-    """The applications that a user is restricted to; None: no restriction."""
     application_ids = frozenset(OperatorTenant.objects.filter(user_id=user_id).values_list("application_id", flat=True))
     return application_ids or None
 
@@ -174,7 +168,6 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any)
 
 
 def rotate(operator: Operator, credential: Credential, **options: Any) -> IssuedCredential:
-    """Rotates a credential, unless it has been rotated already. `options` are arguments of `rotate_credential`."""
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
 
     def run(tx: Tx) -> IssuedCredential:

@@ -26,7 +26,6 @@ def is_enabled(user: Any) -> bool:
 
 
 def verify_code(user: Any, code: str) -> bool:
-    """Checks a one-time code and, if it is valid, consumes it."""
     kind = TOTPDevice if len(code) == _DIGITS else StaticDevice
     device = kind.objects.filter(user=user, confirmed=True).first()
     return device is not None and verify_token(user, device.persistent_id, code.lower()) is not None
@@ -49,8 +48,6 @@ def enable(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
 
 
 def disable(user: Any, *, actor: Actor) -> bool:
-    """Removes the second factor; False if there was none."""
-
     def run(tx: Tx) -> bool:
         if not _delete_devices(user):
             return False

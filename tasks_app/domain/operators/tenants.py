@@ -18,7 +18,6 @@ from tasks_app.models import Application, Namespace, Queue
 
 
 def add_application(operator: Operator, name: str, quotas: Mapping[str, Any]) -> str:
-    """Returns the new application's id. Raises PermissionDenied, InvalidArgument, AlreadyExists."""
     _require_unrestricted(operator, Right.CREATE_TENANTS)
     given_quotas = {quota: value for quota, value in quotas.items() if value is not None}
 
@@ -33,7 +32,6 @@ def add_application(operator: Operator, name: str, quotas: Mapping[str, Any]) ->
 
 
 def add_namespace(operator: Operator, application_id: str, name: str, settings: NamespaceSettings) -> str:
-    """Returns the new namespace's id. Raises PermissionDenied, InvalidArgument, NotFound, AlreadyExists."""
     _require_unrestricted(operator, Right.CREATE_TENANTS)
     require_range("resource_limit", settings.resource_limit, 1, limits.RESOURCE_LIMIT_MAX)
     applications.require_default_priority(settings.policy, settings.default_priority)
@@ -50,12 +48,10 @@ def add_namespace(operator: Operator, application_id: str, name: str, settings: 
 
 
 def add_queue(operator: Operator, namespace: Namespace, settings: QueueSettings) -> Queue:
-    """Raises PermissionDenied, NotFound for another tenant's namespace, and the errors of `queues.create`."""
     return queues.create(allowed(operator, Right.CREATE_QUEUE, namespace), settings, actor=operator.actor)
 
 
 def change_namespace_limits(operator: Operator, namespace: Namespace, changes: Mapping[str, int | None]) -> None:
-    """Changes the limits. Raises PermissionDenied, NotFound for another tenant's namespace, and InvalidArgument."""
     allowed(operator, Right.SET_APPLICATION_QUOTAS, namespace)
     _require_unrestricted(operator, Right.SET_APPLICATION_QUOTAS)
     applications.set_namespace_limits(namespace.pk, changes, actor=operator.actor)

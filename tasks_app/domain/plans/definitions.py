@@ -48,7 +48,6 @@ PlanTask: Final = part_of(
 
 
 class PlanSchedule(Message):
-    # `Cron` and `Interval` check these values.
     cron: Annotated[
         Omittable[str],
         Meta(extra_json_schema={"minLength": len("@daily"), "maxLength": limits.CRON_LENGTH_MAX}),
@@ -85,7 +84,7 @@ class PlanDefinition:
     """A parsed definition, not yet validated. `raw` is its JSON text exactly as sent; None means omitted."""
 
     raw: str
-    path: str  # where it is in the request's JSON, for error messages
+    path: str
     cron: str | None
     timezone: str | None
     interval_ms: int | None
@@ -98,7 +97,6 @@ class PlanDefinition:
         return (self.cron, self.timezone, self.interval_ms) == (other.cron, other.timezone, other.interval_ms)
 
     def timing(self) -> Timing:
-        """Returns the schedule and rules of a valid definition. Raises BadSchedule or ValueError."""
         schedule: Schedule
         if self.interval_ms is None:
             schedule = Cron(self.cron or "", self.timezone or "")
@@ -113,7 +111,6 @@ class PlanDefinition:
 
 
 def read_definition(node: JsonNode) -> PlanDefinition:
-    """Parses the definition at `node`. Raises InvalidArgument if its structure is invalid."""
     sent = read_structure(node, Definition)
     if set(node.plain["schedule"]) not in ({"cron", "timezone"}, {"interval_ms"}):
         raise InvalidArgument.field(child_path(node.path, "schedule"), "must have cron and timezone, or interval_ms")
@@ -129,12 +126,10 @@ def read_definition(node: JsonNode) -> PlanDefinition:
 
 
 def stored_definition(raw: str) -> PlanDefinition:
-    """A definition from the database; its values were checked before it was stored."""
     return read_definition(parse_document(raw))
 
 
 def task_members(definition: PlanDefinition) -> dict[str, str]:
-    """Returns the JSON text of each member of the definition's task."""
     return {name: node.raw for name, node in parse_document(definition.raw).members()["task"].members().items()}
 
 
@@ -149,7 +144,6 @@ def with_task_members(definition: PlanDefinition, changes: Mapping[str, str | No
 
 
 def with_queue_id(principal: Principal, definition: PlanDefinition) -> PlanDefinition:
-    """Returns the definition as it is stored, with `queue_id` in place of `queue`. Raises NotFound."""
     task = definition.task
     if task.queue is None:
         return definition
@@ -163,7 +157,6 @@ def _object_text(members: Mapping[str, str | None]) -> str:
 
 
 def check_definition(definition: PlanDefinition, policy: Policy) -> None:
-    """Raises InvalidArgument or PayloadTooLarge for values that a namespace of that policy does not allow."""
     rules = _Rules(misfire=definition.misfire, catch_up_limit=definition.catch_up_limit, overlap=definition.overlap)
     faults = [*_schedule_faults(definition), *value_faults(rules, definition.path)]
     # In a plan, the delay and the expiry count from the task's acceptance, so it does not matter when that is.

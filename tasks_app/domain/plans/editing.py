@@ -20,10 +20,7 @@ _DECLARED = "the plan is declared in code; change it there and deploy"
 
 
 def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revision: int, actor: Actor) -> Plan:
-    """Stores the definition as a version and activates it, in one transaction. Does nothing if it is active already.
-
-    Raises what `plans.add_version` raises, RevisionConflict, and FailedPrecondition for a plan declared in code.
-    """
+    """Stores the definition as a version and activates it, in one transaction. Does nothing if it is active already."""
 
     def run(tx: Tx) -> Plan:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -55,8 +52,6 @@ def set_by_name(
 
     `own_options` names the members of its task that do not follow the code (see `refreshing.py`). `first` runs in the
     transaction before any lock, and prevents the change if it raises.
-
-    Raises what `plans.create` raises, except AlreadyExists, and FailedPrecondition for a plan that is declared in code.
     """
     own_text = None if own_options is None else json.dumps(sorted(own_options))
 
@@ -82,13 +77,11 @@ def set_by_name(
 
 
 def id_of(principal: Principal, name: str) -> str | None:
-    """The ID of the namespace's plan with this name. Raises InvalidArgument."""
     require_name("name", name)
     return Plan.objects.filter(namespace_id=principal.namespace_id, name=name).values_list("plan_id", flat=True).first()
 
 
 def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
-    """Returns the IDs of the plans with this name, and with `renamed`, of run-time plans that had it formerly."""
     plan_id = id_of(principal, name)
     plan_ids = [plan_id] if plan_id else []
     if renamed:

@@ -42,7 +42,7 @@ from tasks_app.states import Action
 PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # after this time, plans that have become due in the meantime get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
-_TRIES_MAX: Final = 5  # of a manual trigger whose plan keeps changing
+_TRIES_MAX: Final = 5
 _failing: FailureBackoff[str] = FailureBackoff("plan")
 
 
@@ -76,7 +76,7 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     fired_count = 0
     end = time.monotonic() + TURN_SECONDS
     flooding = load.flooding
-    excluded_plans = _failing.skipped()  # Those that are tried in this call are added.
+    excluded_plans = _failing.skipped()
     stuck_namespaces: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired_count < limit:
         now, rows = _next_due(excluded_plans, limit - fired_count, load)
@@ -109,7 +109,6 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
 
 
 def fire_plan(plan_id: str) -> None:
-    """Fires the due times of one plan now, without waiting for its turn in `fire_due`."""
     with reading() as tx:
         now = tx.now_us
         row = tx.row(
@@ -138,13 +137,12 @@ def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, re
 
 
 def _is_frequent(definition: str) -> bool:
-    """Whether it fires more than once a minute. Avoids the full parser: it runs for every plan that is skipped."""
+    """Avoids the full parser, because it runs for every plan that is skipped."""
     interval_ms = json.loads(definition)["schedule"].get("interval_ms")
     return bool(interval_ms) and int(interval_ms) < 60_000
 
 
 def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
-    """Returns the current time and the due plans, sorted by their rank in their application (1: the most overdue)."""
     exclusion = f" AND p.plan_id NOT IN ({dialect.placeholders(excluded)})" if excluded else ""
     with reading() as tx:
         if not tx.has_due("orbit_plan", "next_fire_at"):
@@ -173,8 +171,6 @@ def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, S
 
 @dataclass(frozen=True, slots=True)
 class _NotFired:
-    """A firing without a task: refused (with the error) or skipped."""
-
     at: int
     status: FiringStatus
     error: OrbitError | None = None
@@ -200,7 +196,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
         for number, at in enumerate(due_times.fire):
             can_wait = number > 0 and number >= len(due_times.fire) - deferrable
             if can_wait and time.monotonic() > end:
-                due_times = replace(due_times, next_fire_at=at)  # the rest waits until other plans have had their turn
+                due_times = replace(due_times, next_fire_at=at)
                 break
             result = _fire_one(principal, plan, at, then=due_times if is_only_one else None)
             if isinstance(result, _NotFired):
@@ -228,7 +224,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
         restored_at=plan.restored_at,
-        if_held=IfHeld.REFUSE,  # raises UniqueKeyHeld if an unfinished task has the unique key
+        if_held=IfHeld.REFUSE,
         before_insert=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:
@@ -249,9 +245,8 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
 
 
 def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | None) -> None:
-    """Records a firing in the transaction that accepts its task. Raises _Superseded or _Overlapping."""
     version, next_fire_at = _lock(tx, plan.plan_id)
-    is_still_due = next_fire_at is not None and next_fire_at <= at  # A paused plan has no next fire time.
+    is_still_due = next_fire_at is not None and next_fire_at <= at
     if version != plan.version or not is_still_due:
         raise _Superseded
     if plan.definition.overlap == Overlap.SKIP and unfinished_task(tx, plan.plan_id) is not None:
@@ -262,7 +257,6 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | N
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
-    """Locks a plan and returns its active version and next fire time. Uses raw SQL because it runs for every firing."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{tx.dialect.for_update()}"
     return tx.row(sql, [plan_id]) or (None, None)
 
@@ -276,11 +270,9 @@ def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: TaskView) -
 
 
 def _advance(tx: Tx, plan: _DuePlan, due_times: Due, not_fired: Sequence[_NotFired]) -> None:
-    """Records the firings that created no task and sets the next fire time, unless another node already has."""
     if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
     to_record = [_NotFired(at, FiringStatus.MISSED) for at in due_times.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
-    # The count begins with the missed firings that get no row.
     counts = Counter({FiringStatus.MISSED: max(0, len(due_times.missed) - MISSED_ROWS_MAX)})
     for status in {firing.status for firing in to_record}:
         counts[status] += _record_not_fired(tx, plan, [firing for firing in to_record if firing.status is status])
@@ -329,12 +321,11 @@ def trigger(
         try:
             return accept(principal, submission)
         except _Superseded:
-            continue  # another version was activated between our read and our transaction
+            continue
     raise Unavailable()
 
 
 def _record_triggered(plan: Plan, tx: Tx, task: TaskView) -> None:
-    """Records a manual firing in the transaction that accepts its task. Raises _Superseded or NotFound."""
     current = Plan.objects.select_for_update().get(pk=plan.plan_id)
     require_not_deleted(current)
     if current.active_version != plan.active_version:

@@ -1,4 +1,4 @@
-"""Creates plans, adds versions, activates, pauses and reads them. `firing.py` submits their tasks.
+"""Creates plans, adds versions, activates, pauses and reads them.
 
 Everything that decides whether and what a plan fires locks the plan's row. A credential that is restricted to some
 queues sees only the plans that submit to them.
@@ -29,20 +29,16 @@ from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
 
 _ROWS_PER_QUERY: Final = 20  # of a page; few, because each definition can be large
-_OVERLAP_FIRINGS: Final = 1000  # the number of recent firings whose tasks the overlap rule checks
+_OVERLAP_FIRINGS: Final = 1000
 
 
 class BlockReason(Enum):
-    """Why a plan that is not paused fires nothing."""
-
     UNFINISHED_TASK = "UNFINISHED_TASK"  # overlap is SKIP; an UNKNOWN task is unfinished until it is reconciled
     UNREADABLE_DEFINITION = "UNREADABLE_DEFINITION"
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """What blocks a plan. `task_id` and `task_state` refer to an unfinished task."""
-
     reason: BlockReason
     task_id: str | None = None
     task_state: str | None = None
@@ -53,15 +49,11 @@ class PlanView:
     plan: Plan
     definition: str | None  # JSON text of the active version; None if it cannot be read
     next_fire_times: tuple[int, ...]
-    blocked: Block | None  # only `get` looks for an unfinished task
+    blocked: Block | None
 
 
 def create(principal: Principal, name: str, definition: PlanDefinition, *, actor: Actor) -> PlanView:
-    """Creates a plan with version 1 active.
-
-    Raises InvalidArgument, PayloadTooLarge, AlreadyExists (with the existing `plan_id`), NotFound or PermissionDenied
-    for the task's queue, and FailedPrecondition if the namespace has reached its limit of plans.
-    """
+    """Creates a plan with version 1 active. AlreadyExists has the existing `plan_id`."""
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -117,8 +109,6 @@ def insert(
 
 
 def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, *, actor: Actor) -> PlanVersion:
-    """Adds a version, which does not fire until it is activated. Raises the same errors as `create`."""
-
     def run(tx: Tx) -> PlanVersion:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         check_definition(definition, caller.policy)
@@ -132,7 +122,6 @@ def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, 
 
 
 def next_version(plan: Plan) -> int:
-    """The number of the plan's next version. Raises FailedPrecondition at the limit."""
     if plan.versions >= (maximum := limits.PLAN_VERSIONS_MAX):
         message = f"the plan has {plan.versions} versions and the limit is {maximum}; pause it and create a new plan"
         raise limit_reached("versions", message, maximum=maximum, current=plan.versions)
@@ -177,9 +166,8 @@ def switch_definition(
 ) -> dict[str, Any]:
     """Stores the definition as a version of a locked plan, and returns the changes that activate it, for `write`.
 
-    `before` is the active definition, or None if it cannot be parsed. If the plan has had the new definition earlier,
-    that version is reused. If the schedule stays the same, the plan keeps its fire times. `own_options` is the new
-    value of that column (see `refreshing.py`).
+    If the plan has had the new definition earlier, that version is reused. If the schedule stays the same, the plan
+    keeps its fire times.
     """
     changes: dict[str, Any] = {"own_options": own_options, "refreshed_by": None}
     version = plan.version_set.filter(definition=definition.raw).values_list("version", flat=True).first()
@@ -206,7 +194,6 @@ def pause(principal: Principal, plan_id: str, *, note: str | None, actor: Actor)
 
 
 def resume(principal: Principal, plan_id: str, *, note: str | None, actor: Actor) -> PlanView:
-    """Resumes a plan at its next fire time. Idempotent."""
     return _pause_or_resume(principal, plan_id, paused=False, note=note, actor=actor)
 
 
@@ -237,7 +224,6 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
 
 
 def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> None:
-    """Stops a locked plan permanently and frees its name."""
     now = to_datetime(tx.now_us)
     changes = {
         # The plan may have fired while this waited for its lock, and its deletion must not seem earlier than that.
@@ -253,10 +239,7 @@ def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> Non
 
 
 def require_queue(principal: Principal, definition: PlanDefinition) -> None:
-    """Raises NotFound or PermissionDenied unless the principal can submit to the definition's queue.
-
-    Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile.
-    """
+    """Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile."""
     queue_id, field = definition.task.queue_id, f"{definition.task.path}.queue_id"
     own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(own, "no such queue", field=field)
@@ -270,12 +253,12 @@ def lock_namespace(namespace_id: str) -> Namespace:
 
 
 def lock_max_plans(namespace_id: str) -> int | None:
-    """Locks the namespace and returns its `max_plans`. The lock stops concurrent requests from exceeding the limit."""
+    """The lock stops concurrent requests from exceeding the limit."""
     return lock_namespace(namespace_id).max_plans
 
 
 def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
-    """Raises FailedPrecondition if no further plan may run. Paused and removed plans do not count."""
+    """Paused and removed plans do not count."""
     if max_plans is None:
         return
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False, removed=False).count()
@@ -288,10 +271,7 @@ def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
 
 
 def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> None:
-    """Raises FailedPrecondition if the namespace has too many paused and removed plans.
-
-    This is checked when a plan is created, not when one is paused, because pausing must always be possible.
-    """
+    """This is checked when a plan is created, not when one is paused, because pausing must always be possible."""
     if max_plans is None:
         return
     maximum = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
@@ -318,7 +298,6 @@ def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> dateti
 
 
 def write(tx: Tx, actor: Actor, action: str, plan: Plan, changes: dict[str, Any], **entry: Any) -> None:
-    """Changes a locked plan, in the database and in the object. `entry` has further arguments of `audit.write`."""
     changes |= {"revision": plan.revision + 1, "updated_at": to_datetime(tx.now_us)}
     for name, value in changes.items():
         setattr(plan, name, value)
@@ -401,7 +380,6 @@ def _view(plan: Plan, definition: PlanDefinition | None, blocked: Block | None =
 
 
 def get(principal: Principal, plan_id: str) -> PlanView:
-    """Returns a plan with what blocks it. Raises NotFound, and PermissionDenied if its queue is outside the scope."""
     plan, definition = find(principal, plan_id)
     blocked = None
     if definition is not None and definition.overlap == Overlap.SKIP and not plan.paused:
@@ -412,7 +390,6 @@ def get(principal: Principal, plan_id: str) -> PlanView:
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[PlanView], str | None]:
-    """Returns a page of the plans in the credential's scope, oldest first, and the ID to continue after."""
     own = Plan.objects.filter(namespace_id=principal.namespace_id, version_set__version=F("active_version"))
 
     def read(plan: Any) -> PlanView | None:
@@ -420,7 +397,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
         return _view(plan, definition) if _in_scope(principal, definition) else None
 
     rows = own.filter(deleted_at=None).annotate(definition=F("version_set__definition"))
-    return _page(rows, "plan_id", read, limit=limit, after=after or "")  # "" sorts before every ID.
+    return _page(rows, "plan_id", read, limit=limit, after=after or "")
 
 
 def _page[View, Position: (str, int)](
@@ -428,8 +405,8 @@ def _page[View, Position: (str, int)](
 ) -> tuple[list[View], Position | None]:
     """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
 
-    `read` turns a row into the page's item, or returns None to leave it out. Definitions can be large, so a page ends
-    once it has read `PLAN_PAGE_BYTES_MAX` bytes or `PLAN_PAGE_ROWS_MAX` rows, even if it is still empty.
+    Definitions can be large, so a page ends once it has read `PLAN_PAGE_BYTES_MAX` bytes or `PLAN_PAGE_ROWS_MAX` rows,
+    even if it is still empty.
     """
     items: list[View] = []
     bytes_read = rows_read = 0
@@ -456,36 +433,29 @@ def _page[View, Position: (str, int)](
 def versions(
     principal: Principal, plan_id: str, *, limit: int, after: int | None
 ) -> tuple[list[PlanVersion], int | None]:
-    """Returns a page of the versions in the credential's scope, first to last, and the number to continue after.
-
-    Raises what `get` raises.
-    """
-
     def read(version: PlanVersion) -> PlanVersion | None:
         # Parsing a definition takes longer than showing it, and most credentials may see every queue.
         if principal.queue_scope is None or _in_scope(principal, read_stored(version.definition)):
             return version
         return None
 
-    find(principal, plan_id)  # only to check the access
+    find(principal, plan_id)
     rows = PlanVersion.objects.filter(plan_id=plan_id)
-    return _page(rows, "version", read, limit=limit, after=after or 0)  # Versions begin at 1.
+    return _page(rows, "version", read, limit=limit, after=after or 0)
 
 
 def firings(
     principal: Principal, plan_id: str, *, limit: int, before: int | None
 ) -> tuple[list[PlanFiring], int | None]:
-    """Up to `limit` firings, newest first, and the fire time to continue before. Raises what `get` raises."""
-    find(principal, plan_id)  # only to check the access
+    find(principal, plan_id)
     rows = PlanFiring.objects.filter(plan_id=plan_id).order_by("-fire_time")
     if before is not None:
         rows = rows.filter(fire_time__lt=before)
-    newest = list(rows[: limit + 1])  # The extra row shows whether there is another page.
+    newest = list(rows[: limit + 1])
     return newest[:limit], from_datetime(newest[limit - 1].fire_time) if len(newest) > limit else None
 
 
 def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinition]:
-    """A plan with its active definition. Raises NotFound, PermissionDenied, FailedPrecondition."""
     plan, definition = find(principal, plan_id)
     return plan, _readable(definition)
 

@@ -29,19 +29,16 @@ from tasks_app.wire.strict_json import parse_document
 
 logger = logging.getLogger(__name__)
 _SEQUENCE_OPTIONS: Final = ("sequence_key", "sequence_on_failure")
-# The members of a plan's task that follow the code.
 OPTIONS: Final = (
     *("priority", "retry", "attempt_timeout_ms", "expires_in_ms"),
     *("resource_key", "fairness_key", "unique_key", "tags", *_SEQUENCE_OPTIONS),
 )
 PLANS_MAX: Final = 100  # in one sync; the next one continues
-_CHARACTERS_MAX: Final = 1_000_000  # No further plan is added to an answer whose definitions are this long.
+_CHARACTERS_MAX: Final = 1_000_000
 _NAMES_PER_READ: Final = 1_000
 
 
 class Outdated(NamedTuple):
-    """A plan whose options a worker must compute. `task` is the JSON text of its definition's task."""
-
     plan_id: str
     name: str
     version: int
@@ -78,7 +75,6 @@ def refresh(
 def _apply(
     tx: Tx, caller: Principal, actor: Actor, plan: Plan, before: PlanDefinition, options: Mapping[str, str]
 ) -> bool:
-    """Gives a locked plan the options that are not its own, and returns whether that has changed its definition."""
     stored = task_members(before)
     differing = [
         name for name in OPTIONS if json.loads(stored.get(name, "null")) != json.loads(options.get(name, "null"))
@@ -103,7 +99,6 @@ def _apply(
 
 
 def to_refresh(caller: Principal, worker_id: str, handlers: Collection[str], *, after: str) -> list[Outdated]:
-    """Returns the next plans of these handlers that the worker has yet to refresh, from the name `after` on."""
     # The answer has the plans' payloads. A worker would get those with each run anyway.
     if not (caller.may(Action.PLANS_READ) or caller.may(Action.WORKERS_CONSUME)):
         return []
@@ -123,7 +118,6 @@ def to_refresh(caller: Principal, worker_id: str, handlers: Collection[str], *, 
 
 
 def _candidates(caller: Principal, worker_id: str, handlers: Collection[str], after: str) -> Iterator[Plan]:
-    """Yields the plans that the worker has not refreshed, and whose names begin like one of the handlers."""
     prefixes = {handler.partition(":")[0] for handler in handlers}
     unrefreshed = _run_time_plans(caller).exclude(refreshed_by=worker_id).only("name", "active_version")
     while True:

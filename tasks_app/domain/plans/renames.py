@@ -16,7 +16,6 @@ Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
 
 
 def predecessor(former: Iterable[Plan]) -> Plan | None:
-    """Chooses the plan to inherit from: preferably one that is still in use, and then a paused one."""
     return min(former, key=lambda plan: (plan.removed, not plan.paused, plan.name), default=None)
 
 
@@ -31,7 +30,6 @@ def inherit_fire_times(plan: Plan, definition: PlanDefinition, former: Plan) -> 
 
 
 def copy_pause(tx: Tx, actor: Actor, origin: Plan, removed: Plan) -> None:
-    """Pauses or resumes a locked, removed plan to match `origin`."""
     if removed.paused != origin.paused:
         action = "plan.pause" if origin.paused else "plan.resume"
         plans.write(tx, actor, action, removed, {"paused": origin.paused, "note": origin.note}, reason=origin.note)

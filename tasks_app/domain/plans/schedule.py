@@ -1,4 +1,4 @@
-"""Computes when a plan fires. The current time is passed as an argument.
+"""Computes when a plan fires.
 
 Cron expressions (see `tasks_app.shared.cron`) are evaluated in a time zone:
 - A local time that does not exist (clocks go forward) fires once, after the gap.
@@ -26,16 +26,12 @@ assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_CALL_MAX
 
 
 class Misfire(StrEnum):
-    """How to handle fire times that are processed late."""
-
     SKIP = "SKIP"  # all of them are missed
     FIRE_ONCE = "FIRE_ONCE"  # the newest fires, the others are missed
     CATCH_UP = "CATCH_UP"  # the newest `catch_up_limit` fire, the others are missed
 
 
 class Overlap(StrEnum):
-    """How to handle a fire time while a task of the plan is unfinished."""
-
     ALLOW = "ALLOW"
     SKIP = "SKIP"
 
@@ -46,8 +42,6 @@ class BadSchedule(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """A cron expression in a time zone. Raises BadSchedule if either is invalid."""
-
     expression: str
     timezone: str
 
@@ -98,8 +92,6 @@ class Cron:
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """Every `interval_ms`, counted from the anchor. Raises BadSchedule for one out of range."""
-
     interval_ms: int
 
     def __post_init__(self) -> None:
@@ -108,13 +100,11 @@ class Interval:
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
         step = self.interval_ms * US_PER_MS
-        intervals_until_next = max(1, (after - anchor) // step + 1)  # counted from the anchor, which does not fire
+        intervals_until_next = max(1, (after - anchor) // step + 1)
         return itertools.count(anchor + step * intervals_until_next, step)
 
 
 def _offset_changed_at(earlier: int, later: int, zone: tzinfo) -> int | None:
-    """The second in between at which the zone's offset changed; None if it is the same at both ends."""
-
     def offset(at: int) -> timedelta:
         return to_datetime(at).astimezone(zone).utcoffset() or timedelta()
 
@@ -157,7 +147,7 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     A fire time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule.
     """
     times: list[int] = []
-    following: int | None = None  # the first fire time that this call does not process
+    following: int | None = None
     for at in itertools.chain([next_fire_at], timing.schedule.times_after(next_fire_at, anchor=anchor)):
         if at > now_us or len(times) == TIMES_PER_CALL_MAX:
             following = at
@@ -176,5 +166,4 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
 
 
 def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) -> list[int]:
-    """The next `count` fire times later than `after`, fewer where there are no more."""
     return list(itertools.islice(schedule.times_after(after, anchor=anchor), count))

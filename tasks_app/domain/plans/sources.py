@@ -13,7 +13,7 @@ from tasks_app.errors import limit_reached
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import PlanSet, PlanSetWorker
 
-WORKER_TIMEOUT_SECONDS: Final = 60  # how long a worker counts as running after it has declared its set
+WORKER_TIMEOUT_SECONDS: Final = 60
 # A worker that has stopped counts a little longer, so that a restart does not briefly bring back an older set.
 STOP_GRACE_SECONDS: Final = 5
 WORKERS_MAX: Final = 10_000  # of a namespace
@@ -40,7 +40,6 @@ def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str)
 
 
 def is_newest_worker(tx: Tx, namespace_id: str, source: str, worker_id: str) -> bool:
-    """Returns whether the worker is the last one that has started among those that run with the set in effect."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id, plan_set__source=source)
     running = workers.filter(expires_at__gt=to_datetime(tx.now_us))
     return running.order_by("-plan_set_id", "-pk").values_list("worker_id", flat=True).first() == worker_id

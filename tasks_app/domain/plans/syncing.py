@@ -42,12 +42,10 @@ class Synced:
 
 @dataclass(frozen=True, slots=True)
 class _Difference:
-    """How a declared set differs from the source's stored plans. Plans are given by name."""
-
-    dropped: list[str]  # stored, but no longer declared
+    dropped: list[str]
     to_write: list[str]  # declared, and either new to the source or changed
     added: set[str]  # those in `to_write` that are new to the source
-    conflicts: list[str]  # declared, but the name belongs to another source or to a plan that was set at run time
+    conflicts: list[str]
     plan_ids: dict[str, str]  # of the plans in `dropped` and `to_write` that have a row
 
 
@@ -73,8 +71,6 @@ def sync(
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
     `options_digest` stands for the options of the `tasks`. Only a worker that sends it gets plans to refresh.
-
-    Raises what `plans.create` raises, except AlreadyExists, and then changes nothing.
     """
 
     def run(tx: Tx, *, fire_first: bool) -> Synced:
@@ -113,8 +109,6 @@ def sync(
 
 
 def withdraw(principal: Principal, worker_id: str) -> Synced:
-    """Records that a worker is stopping, so that an older set can take effect soon. Changes no plan."""
-
     def run(tx: Tx) -> Synced:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         sources.withdraw(tx, caller.namespace_id, worker_id)
@@ -161,7 +155,6 @@ def _check_tasks(tasks: Sequence[DeclaredTask]) -> None:
 def _digest(
     definitions: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask], options_digest: str | None
 ) -> str:
-    """Returns the hash that identifies a set, so that workers with the same code are recognized."""
     texts = sorted((name, definition.raw) for name, definition in definitions.items())
     options = [] if options_digest is None else [options_digest]
     return hashlib.sha256(json.dumps([*texts, *sorted(tasks), *options]).encode()).hexdigest()
@@ -178,7 +171,6 @@ def _apply(
     max_plans: int | None,
     fire_first: bool,
 ) -> Synced:
-    """Gives the source exactly these plans. With `fire_first`, raises _MustFireFirst if one to be changed is due."""
     difference = _compare(caller.namespace_id, source, definitions)
     locked = {name: plans.find(caller, plan_id, lock=True) for name, plan_id in sorted(difference.plan_ids.items())}
     if fire_first:
@@ -218,7 +210,6 @@ def _apply(
 
 
 def _compare(namespace_id: str, source: str, definitions: Mapping[str, PlanDefinition]) -> _Difference:
-    """Compares the declared `definitions` with the stored plans. It takes no locks."""
     of_namespace = Plan.objects.filter(namespace_id=namespace_id)
     active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
     stored = dict(active.values_list("name", "version_set__definition"))

@@ -1,4 +1,4 @@
-"""Remembers the names and queues that tasks have had, so that `following.py` can move plans with their tasks.
+"""Remembers the names and queues that tasks have had, so that plans can move with their tasks.
 
 Each source has one history, which is stored in the row of the set that took effect last. Aliases are stored too,
 because after a rollback the code knows nothing of a task's newer name.
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from tasks_app.models import PlanSet
 
-QUEUES_KEPT: Final = 10  # of one task
+QUEUES_KEPT: Final = 10
 
 
 class DeclaredTask(NamedTuple):
@@ -20,8 +20,6 @@ class DeclaredTask(NamedTuple):
 
 
 class Past(NamedTuple):
-    """What is known about one name of a task."""
-
     handler: str  # the task's current name
     queues: list[str]  # the latest first
     aliases: list[str]  # as last declared under this name
@@ -39,7 +37,6 @@ def record(namespace_id: str, source: str, digest: str, tasks: Sequence[Declared
     with_history = sets.exclude(tasks=None)
     stored_digest, stored_text = with_history.values_list("digest", "tasks").first() or (None, None)
     history = _with_tasks(_read(stored_text), tasks)
-    # If the same set is still in effect, its tasks are in the stored history already, and nothing is written.
     if stored_digest != digest:
         with_history.update(tasks=None)
         sets.filter(digest=digest).update(tasks=json.dumps(history))
@@ -47,9 +44,7 @@ def record(namespace_id: str, source: str, digest: str, tasks: Sequence[Declared
 
 
 def _with_tasks(before: History, tasks: Sequence[DeclaredTask]) -> History:
-    """Returns the history after these declarations. Names that lead to no declared task are dropped."""
     current = _current_names(before, tasks)
-    # A task's queues are the declared one, followed by those that it had under any of its names.
     queues = {task.handler: [task.queue] if task.queue else [] for task in tasks}
     for name in sorted(current.keys() & before.keys()):
         handler = current[name]

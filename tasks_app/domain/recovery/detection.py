@@ -1,7 +1,6 @@
 """Notices that the database was restored from a backup in the same location.
 
-`upkeep/copies.py` notices only a database whose location has changed, so it misses such a restore. The sign used here
-is a task that a client has a receipt for, but that the database does not know.
+The sign is a task that a client has a receipt for, but that the database does not know.
 """
 
 from django.conf import settings
@@ -22,7 +21,7 @@ def has_lost(task_id: str) -> bool:
     return not (
         Task.objects.filter(pk=task_id).exists()
         or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)
-        or task_id <= short_history.deleted_until()  # the ID up to which tasks may have been deleted early
+        or task_id <= short_history.deleted_until()
         or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
         or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
     )

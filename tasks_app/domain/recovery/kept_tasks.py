@@ -1,7 +1,4 @@
-"""Recovers the tasks that are in the backup, and that may have run or been replayed after it.
-
-A task with an *open* step, which has begun and has no recorded outcome, becomes UNKNOWN even if it is safe to repeat.
-"""
+"""Recovers the tasks that are in the backup, and that may have run or been replayed after it."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -38,7 +35,6 @@ _AFFECTED: Final = (
 
 
 def recover(period: LostPeriod, *, dry_run: bool) -> Counter[Fate]:
-    """Recovers the affected tasks in batches, and returns how many had each fate."""
     counts: Counter[Fate] = Counter()
     # `walk` runs the query for one range of IDs after another, and fills in its first two parameters.
     rows = walk(_AFFECTED, period.token, period.ended_at, period.ended_at)
@@ -62,8 +58,8 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
     ledger = Ledger(tx)
     for row in rows:
-        ledger.note(row, changes={"fencing_token": token, "restored_at": token})  # The state does not change.
-    ledger.flush(is_last=False)  # The counters wait for the last flush.
+        ledger.note(row, changes={"fencing_token": token, "restored_at": token})
+    ledger.flush(is_last=False)
     # An UNDONE step may have run again in the lost period. `may_repeat_lost_step` guards only steps that have never
     # begun, so clearing `begun_at` extends the guard to these.
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
@@ -86,7 +82,7 @@ def _restart(ledger: Ledger, row: TaskRow) -> None:
     The restore is not the task's failure, so it does not use up an attempt.
     """
     if row.cancel_requested_at is not None:
-        expire_lease(ledger, row)  # ends the attempt as if its worker had been lost
+        expire_lease(ledger, row)
         return
     assert row.attempt_id is not None
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)

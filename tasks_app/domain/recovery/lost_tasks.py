@@ -40,8 +40,6 @@ BATCH_ENTRIES: Final = 100
 
 
 class Entry(NamedTuple):
-    """An outbox entry, as `orbit_recover` has read it. `key` is its idempotency key, and `request` is JSON."""
-
     namespace_id: str
     key: str
     request: str
@@ -58,7 +56,6 @@ class Entry(NamedTuple):
 
     @property
     def created_unique_task(self) -> bool:
-        """Whether this call created a task with a unique key, as opposed to joining one."""
         return self.task_id.endswith(mark_of(self.key))
 
 
@@ -79,11 +76,10 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the entries whose task is lost, and those that have lost only their record of joining a unique task."""
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
     # For each task that still exists: whether it is a unique task of this namespace, which other calls can join.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
-    deleted_until = short_history.deleted_until()  # the task ID up to which tasks may have been deleted early
+    deleted_until = short_history.deleted_until()
     for entry in unrecorded:
         task_exists = entry.task_id in can_be_joined
         if not task_exists:
@@ -99,7 +95,7 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
 def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
     """Submits the entries that `missing` has found.
 
-    Returns the fates of the tasks, and a line for each entry that Orbit refuses. Raises Unavailable.
+    Returns the fates of the tasks, and a line for each entry that Orbit refuses.
     """
     fates: Counter[Fate] = Counter()
     failures = []
@@ -125,7 +121,6 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
 def _recover_batch(
     period: LostPeriod, namespace_id: str, batch: Sequence[Entry], *, dry_run: bool
 ) -> dict[str, Fate | OrbitError]:
-    """Submits entries of one namespace. Returns the fate or the refusal of each, by idempotency key."""
     principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
     outcomes: dict[str, Fate | OrbitError] = {}
     submissions = []
@@ -136,7 +131,7 @@ def _recover_batch(
                 continue
             outcomes[entry.key] = fate
             if not dry_run:
-                original = submission_of(principal, queue_ids, entry.key, entry.request)  # parses and validates
+                original = submission_of(principal, queue_ids, entry.key, entry.request)
                 submissions.append(_resubmission(original, entry, fate, period, now_us))
         except OrbitError as error:
             outcomes[entry.key] = error
@@ -172,7 +167,7 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
     def has_joined(entry: Entry) -> bool:
         return entry.task_id in ids_with_creator and not entry.created_unique_task
 
-    return sorted(with_task_ids, key=has_joined)  # False sorts first, and the order is otherwise kept.
+    return sorted(with_task_ids, key=has_joined)
 
 
 def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
@@ -189,7 +184,6 @@ def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
 
 
 def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
-    """Returns what calls must have in common to share a task, or None if the entry has no unique key."""
     try:
         request = _parse_without_queue(entry)
     except OrbitError:  # `recover` reports the entry.
@@ -254,7 +248,6 @@ def _with_original_times(request: SubmitRequest, entry: Entry, now_us: int) -> S
 
 
 def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:
-    """Accepts the submissions, and returns the refusals by idempotency key."""
     refusals = {}
     while submissions:
         outcomes = accept_some(principal, submissions)  # handles only as many as fit into one transaction

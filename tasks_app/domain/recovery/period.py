@@ -17,8 +17,6 @@ class LostPeriod(NamedTuple):
 
 
 class Fate(Enum):
-    """What a recovery does with a task."""
-
     UNKNOWN = auto()  # It may have run, and is not safe to repeat.
     REPEATED = auto()  # It may have run, and is safe to repeat.
     NOT_DUE = auto()  # It cannot have run.
@@ -26,5 +24,4 @@ class Fate(Enum):
 
 
 def fate_if_due(retry_mode: str) -> Fate:
-    """Returns the fate of a task that was due in the lost period, and so may have run."""
     return Fate.REPEATED if retry_mode == RetryMode.SAFE else Fate.UNKNOWN

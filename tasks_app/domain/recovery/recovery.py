@@ -1,4 +1,4 @@
-"""Runs a recovery. While it is unfinished, servers start no transaction (`upkeep/copies.py`).
+"""Runs a recovery. While it is unfinished, servers start no transaction.
 
 Each step skips what it has already done, so an interrupted recovery can be continued. The queues stay paused until
 `resume`, so that an operator can first repeat the cancellations and other changes that the restore has undone.
@@ -33,8 +33,6 @@ PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resum
 
 @dataclass
 class Report:
-    """What one run did, or would do."""
-
     kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
     scheduled: Counter[Fate] = field(default_factory=Counter)  # runs of schedules that have become due since
     lost: Counter[Fate] = field(default_factory=Counter)  # tasks from outboxes
@@ -53,11 +51,11 @@ def recover(
     new restore is evident, work has resumed since the last recovery, and `again` is not set.
     """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
-    if identity.recovering_since is not None:  # An interrupted recovery continues.
+    if identity.recovering_since is not None:
         started_at = from_datetime(identity.recovering_since)
     elif identity.recovered_at is None or again or _is_restored_since(from_datetime(identity.recovered_at), lost):
-        started_at = database_now_us()  # A new recovery begins.
-    else:  # This restore has been recovered already.
+        started_at = database_now_us()
+    else:
         return _add_entries(_period(from_datetime(identity.recovered_at), stopped_at), lost, dry_run=dry_run)
 
     period = _period(started_at, stopped_at)
@@ -67,7 +65,6 @@ def recover(
         run_idempotent_transaction(lambda tx: _begin(period))
         _pause_queues()
         time.sleep(CHECK_SECONDS)  # A server that was left running notices the recovery within this time.
-        # Clearing the time of their next step stops the bulk operations.
         run_idempotent_transaction(lambda tx: running_operations.update(run_at=None))
     report.kept = kept_tasks.recover(period, dry_run=dry_run)
     report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
@@ -82,7 +79,6 @@ def recover(
 
 
 def resume() -> int:
-    """Resumes the queues that a recovery has paused, and returns their number. Raises FailedPrecondition."""
     if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
         raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
     paused_queues = list(held_queues())
@@ -98,7 +94,6 @@ def resume() -> int:
 
 
 def held_queues() -> QuerySet[Queue]:
-    """Returns the queues that a recovery has paused."""
     return Queue.objects.filter(paused=True, pause_reason=PAUSE_REASON)
 
 
@@ -129,7 +124,7 @@ def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) ->
 
 
 def _begin(period: LostPeriod) -> None:
-    create_identity()  # This inserts the table's only row, unless it exists.
+    create_identity()
     DatabaseIdentity.objects.update(recovering_since=period.token)
     # Readers of the feed may hold positions from the lost period. New events must come after all of them.
     EventHead.objects.filter(position__lt=period.token).update(position=period.token)

@@ -35,7 +35,6 @@ def recover(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[s
 
 
 def _due_runs(plan: Plan, definition: PlanDefinition, period: LostPeriod) -> list[Fate]:
-    """Returns one fate for each run that the plan's misfire rule would fire."""
     next_at = None if plan.next_fire_at is None else from_datetime(plan.next_fire_at)
     anchor = from_datetime(plan.activated_at)
     runs = 0

@@ -1,8 +1,8 @@
-"""Reports for the admin site and the API. Only `throughput.py` writes.
+"""Reports for the admin site and the API.
 
 The *backlog* is the due tasks that no worker has claimed, whether READY or still SCHEDULED. A *group* is the READY
-tasks with one lane, handler and tier, which are one range of the claim index. A *long* queue has more than
-`statistics.LONG_QUEUE` tasks. A *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
+tasks with one lane, handler and tier, which are one range of the claim index. A *long* queue has more than `LONG_QUEUE`
+tasks. The caller of a function without a principal must have checked permissions.
 
 *Tallies* are event counts. A *span* is the time that one row of them covers, and a *period* is what a report shows.
 

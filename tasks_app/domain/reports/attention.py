@@ -22,11 +22,11 @@ from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
 AGED_MAX: Final = 100  # tasks read at each end of a namespace's index, to find the oldest and the newest
-GROUPED_MAX: Final = 5000  # dead letters read per namespace for grouping
+GROUPED_MAX: Final = 5000
 SILENT_NODE_SECONDS: Final = 30
 LATE_SECONDS: Final = 15  # work that has been due for this long counts as missed by maintenance
 FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
-FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")  # of a queue or a webhook
+FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")
 QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
 
 Tenants = frozenset[str] | None  # application ids; None: all
@@ -45,7 +45,7 @@ class AttentionSummary:
     latest: Sequence[int] = ()  # times of the newest `AGED_MAX` items, in order; empty if unknown
     is_minimum: bool = False  # there may be more than `count`
     waiting: int | None = None  # tasks that these items keep from starting, capped like `count`
-    ends_at: int | None = None  # when the last of these items ends by itself
+    ends_at: int | None = None
 
     @property
     def count_text(self) -> str:
@@ -55,7 +55,6 @@ class AttentionSummary:
 
 
 def filter_by_tenants[M: Model](rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
-    """Limits the rows to the tenants. `application` is the lookup that leads from a row to its application's ID."""
     return rows if tenants is None else rows.filter(**{f"{application}__in": sorted(tenants)})
 
 
@@ -80,7 +79,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
             params = [namespace_id, kind]
             first_rows = tx.rows(f"SELECT updated_at {needing} ORDER BY task_id LIMIT {AGED_MAX}", params)
             count, last_rows = len(first_rows), first_rows
-            if count == AGED_MAX:  # There may be more tasks than the first query has read.
+            if count == AGED_MAX:
                 [(count,)], last_rows = tx.queries(
                     (f"SELECT COUNT(*) FROM (SELECT 1 {needing} LIMIT {COUNTED_MAX + 1}) counted", params),
                     (f"SELECT updated_at {needing} ORDER BY task_id DESC LIMIT {AGED_MAX}", params),
@@ -96,7 +95,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
 
 
 def count_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
-    """Like `tasks_needing_attention`, but only counts. It reads no task row and runs a fixed number of queries."""
+    """Only counts, so it reads no task row and runs a fixed number of queries."""
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants).values_list(
         "namespace_id", flat=True
     )
@@ -124,7 +123,6 @@ def paused_functions(tenants: Tenants = None) -> AttentionSummary:
 
 
 def late(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the applications with a task, deadline, lease or plan that has been due for `LATE_SECONDS`."""
     with reading() as tx:
         due_by = tx.now_us - LATE_SECONDS * US_PER_SECOND
         overdue_since = dict(due_by_application(tx, due_by))
@@ -143,25 +141,19 @@ def late(tenants: Tenants = None) -> AttentionSummary:
 
 
 def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
     failing = Webhook.objects.filter(failing_since__lt=seconds_ago(FAILING_WEBHOOK_SECONDS))
     return _summarize(filter_by_tenants(failing, "namespace__application_id", tenants), "failing_since")
 
 
 def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the servers without a recent heartbeat. `tenants` is ignored, because every server serves all tenants."""
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
     return _summarize(silent, "heartbeat_at", names=("node_id",))
 
 
 def _summarize(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> AttentionSummary:
-    """Summarizes the rows. `since` is the column with the start time; the oldest items are listed first."""
     oldest_first = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
     oldest_at = from_datetime(oldest_first[0][0]) if oldest_first else None
     return AttentionSummary(len(oldest_first), oldest_at, tuple(" / ".join(names) for _since, *names in oldest_first))
-
-
-# -- backlog
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +170,6 @@ class NamedQueue:
 
 @dataclass(frozen=True, slots=True)
 class QueueLoad(NamedQueue):
-    """A queue's counts. Only `upkeep/observation.py` sets `delayed` and `backing_off`, the tasks not yet due."""
-
     unfinished: int
     running: int
     paused: bool
@@ -189,7 +179,7 @@ class QueueLoad(NamedQueue):
 
 @dataclass(frozen=True, slots=True)
 class Tier(NamedQueue):
-    """One line of a backlog: a queue's due, unclaimed tasks of one priority. It is not the column `Task.tier`."""
+    """One line of a backlog: a queue's due, unclaimed tasks of one priority."""
 
     priority: int
     waiting: int
@@ -202,7 +192,6 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
 
 
 def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
-    """Returns the queue's tiers, highest priority first. `rows_max` limits how many READY tasks are counted."""
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
     backlog_by_priority = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
     starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(backlog_by_priority))
@@ -245,13 +234,8 @@ def starving(tenants: Tenants = None) -> AttentionSummary:
     return AttentionSummary(len(starved), starved[0][0] if starved else None, names, is_minimum=is_minimum)
 
 
-# -- dead letters
-
-
 @dataclass(frozen=True, slots=True)
 class DeadGroup:
-    """Dead letters with the same queue, handler and error code. `first_at` and `last_at` are when they failed."""
-
     queue_id: str
     queue: str
     handler: str
@@ -263,10 +247,7 @@ class DeadGroup:
 
 
 def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
-    """Returns the groups of dead letters, largest first, and whether some dead letters may have been left out.
-
-    Only the oldest `GROUPED_MAX` dead letters of each namespace are grouped.
-    """
+    """Returns the groups of dead letters, largest first, and whether some dead letters may have been left out."""
     groups: list[DeadGroup] = []
     is_truncated = False
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)

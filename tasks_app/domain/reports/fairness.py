@@ -31,7 +31,7 @@ def shares(tenants: Tenants = None) -> list[Share]:
     for application in applications:
         if tenants is not None and application.pk not in tenants:
             continue
-        own = figures.get(application.pk, Figures(minutes=60))  # An idle application has no line, and gets zeros.
+        own = figures.get(application.pk, Figures(minutes=60))
         starts = own.count_of(EventType.STARTED)
         running_share = _percent(application.running, all_running)
         found.append(Share(application, running_share, starts, _percent(starts, all_starts), own))

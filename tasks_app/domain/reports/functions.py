@@ -23,7 +23,7 @@ class Function:
 
     name: str
     namespace: Namespace
-    handler_ref: int  # of its first version
+    handler_ref: int
     is_paused: bool
     accepted: int
     failed: int
@@ -39,7 +39,7 @@ class FunctionReport:
 
 
 def report(period: Period, tenants: Tenants = None) -> FunctionReport:
-    """Returns every function, also those that were idle. The period includes the current span."""
+    """Includes idle functions, and the current span."""
     versions: dict[tuple[str, str], list[int]] = defaultdict(list)
     handlers = filter_by_tenants(Handler.objects.all(), "namespace__application_id", tenants)
     for ref, namespace_id, name in handlers.values_list("pk", "namespace_id", "handler"):
@@ -65,7 +65,6 @@ def report(period: Period, tenants: Tenants = None) -> FunctionReport:
 def _sums(
     tx: Tx, table: str, columns: Sequence[str], period: Period, since: int, tenants: Tenants
 ) -> defaultdict[int, list[int]]:
-    """Returns the sums of the columns by `handler_ref`. A handler without rows has zeros."""
     sums = ", ".join(f"SUM({column})" for column in columns)
     sql = f"SELECT handler_ref, {sums} FROM {table} WHERE span_seconds = %s AND began_at >= %s"
     if tenants is not None:

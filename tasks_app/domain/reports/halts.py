@@ -29,7 +29,6 @@ def of_tenants(tenants: Tenants = None) -> QuerySet[TaskSequence]:
 
 
 def of_namespace(namespace_id: str, queue_scope: Collection[str] | None) -> QuerySet[TaskSequence]:
-    """Returns the namespace's halted sequences whose head is in one of the queues. None stands for all queues."""
     halted = of_tenants().filter(namespace_id=namespace_id)
     if queue_scope is None:
         return halted
@@ -41,7 +40,6 @@ def of_head(field: str) -> Subquery:
 
 
 def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) -> tuple[list[Halt], Position | None]:
-    """Returns up to `limit` halts, and the position to continue after, which is None at the end."""
     if after is not None:
         at, head_id = after
         halted = halted.filter(Q(halted_at__gt=at) | Q(halted_at=at, head_id__gt=head_id))
@@ -55,7 +53,6 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
-    # The counts include the head's own place, which is subtracted below.
     counts = dict(_places([sequence.pk for sequence in sequences]).values_list("sequence_id").annotate(n=Count("*")))
     # A sequence that has ended since it was read has no places left, and so is missing from `counts`.
     return [
@@ -66,7 +63,7 @@ def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
 
 
 def count_waiting(halted: QuerySet[TaskSequence], *, at_most: int | None = None) -> int:
-    """Counts the tasks behind the heads, up to `at_most`. Each head has a place too, so the heads are subtracted."""
+    """Each head has a place too, so the heads are subtracted."""
     heads = halted.count()
     places = _places(halted.order_by().values_list("pk", flat=True)).values("position")
     if at_most is not None:
@@ -79,7 +76,6 @@ def _places(sequence_ids: Iterable[str]) -> QuerySet[SequencePlace]:
 
 
 def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
-    """Summarizes the halted sequences, with their keys as names. Counts stop just above `COUNTED_MAX`."""
     halted = of_tenants(tenants)
     times_and_keys = list(halted.values_list("halted_at", "sequence_key")[: COUNTED_MAX + 1])
     if not times_and_keys:
@@ -90,5 +86,4 @@ def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
 
 
 def waiting_tasks() -> AttentionSummary:
-    """Counts the tasks behind all halted heads, for the metrics of `upkeep/observation.py`. Their age is unknown."""
     return AttentionSummary(halted_sequences().waiting or 0, None)

@@ -36,11 +36,11 @@ class KeyReport:
     key: str
     weight: int
     max_running: int | None
-    start_rate: tuple[int, int] | None  # a number of starts, and the period in which they are allowed
+    start_rate: tuple[int, int] | None
     paused: bool
     ready: int
     running: int
-    oldest_waiting_ms: int | None  # None without ready tasks
+    oldest_waiting_ms: int | None
     held_until: datetime | None = None
 
 
@@ -58,11 +58,7 @@ class _Load(NamedTuple):
 def page(
     principal: Principal, queue_id: str, *, limit: int, after: str | None, only: str | None = None
 ) -> tuple[list[KeyReport], str | None]:
-    """Returns up to `limit` keys in byte order, and the key to continue after (None at the end).
-
-    `only` limits the list to that key. Raises NotFound, PermissionDenied.
-    """
-    queues.get(principal, queue_id)  # This only checks that the principal may see the queue.
+    queues.get(principal, queue_id)
     if only is not None:
         report = get(queue_id, only)
         has_tasks = report.ready or report.running
@@ -79,12 +75,10 @@ def page(
 
 
 def get(queue_id: str, key: str) -> KeyReport:
-    """Reports any key: one that is not in use has the defaults. The caller must have checked permissions."""
     return of_keys(queue_id, [key])[0]
 
 
 def of_keys(queue_id: str, keys: Sequence[str]) -> list[KeyReport]:
-    """Like `get`, for several keys, in the given order."""
     if not keys:
         return []
     with reading() as tx:
@@ -96,15 +90,15 @@ def of_keys(queue_id: str, keys: Sequence[str]) -> list[KeyReport]:
 class _Ranking:
     loads: Mapping[str, _Load]  # busiest first
     total: int
-    seconds: float  # how long the ranking took
-    valid_until: float  # in monotonic seconds
+    seconds: float
+    valid_until: float
 
 
-_long_queues: dict[tuple[str, int], _Ranking] = {}  # the cache, by queue ID and number of keys
+_long_queues: dict[tuple[str, int], _Ranking] = {}
 
 
 def busiest(queue: Queue, count: int) -> Busiest:
-    """Returns the `count` keys with the most ready and running tasks. The caller must have checked permissions.
+    """Returns the `count` keys with the most ready and running tasks.
 
     This counts every such task, so the counts of a long queue are cached. The keys' settings are never cached.
     """
@@ -141,7 +135,7 @@ def _rank(queue_id: str, count: int) -> _Ranking:
             [queue_id] * len(_ACTIVE),
         )
     loads = {key: _Load(int(ready), int(running), oldest_at) for key, ready, running, oldest_at, _ in rows}
-    total = next((key_count for *_, key_count in rows), 0)  # Every row has the same count.
+    total = next((key_count for *_, key_count in rows), 0)
     ended_at = time.monotonic()
     seconds = ended_at - began_at
     return _Ranking(loads, total, seconds, ended_at + statistics.CACHE_FACTOR * seconds)
@@ -163,7 +157,7 @@ def _loads_sql(tx: Tx, condition: str) -> str:
     """
     selects = []
     for state in _ACTIVE:
-        if state == TaskState.READY:  # This state comes first, so its SELECT names the columns.
+        if state == TaskState.READY:
             columns = "COUNT(*) AS ready, 0 AS running, MIN(available_at) AS oldest_at"
         else:
             columns = "0, COUNT(*), NULL"
@@ -177,7 +171,6 @@ def _loads_sql(tx: Tx, condition: str) -> str:
 
 
 def _keys_in_state(tx: Tx, queue_id: str, state: str, *, after: str, count: int) -> list[str]:
-    """Returns the next keys that have a task in the state: at least `count`, if there are that many."""
     keys: list[str] = []
     while len(keys) < count:
         rows = tx.rows(
@@ -196,7 +189,6 @@ def _tasks_of_queue(tx: Tx) -> str:
 
 
 def _with_settings_or_hold(queue_id: str) -> QuerySet[FairnessKey]:
-    """Returns the keys with a hold or with settings of their own. A row with settings has no `expires_at`."""
     return FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__gt=process_now_us()), queue_id=queue_id)
 
 

@@ -24,7 +24,7 @@ class QueueWaits:
     due: int
     longest_wait_us: int | None
     is_minimum: bool  # more tasks may be due, and one of them may have waited longer
-    retrying: int  # at most `COUNTED_MAX + 1`
+    retrying: int
 
 
 class _Counted(NamedTuple):
@@ -33,7 +33,6 @@ class _Counted(NamedTuple):
 
 
 def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
-    """Returns the waiting tasks by queue ID. Only a long queue needs queries of its own."""
     if not queues:
         return {}
     waits_by_queue, queue_ids = {}, [queue.pk for queue in queues]
@@ -61,7 +60,6 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
 
 
 def count_retrying(queue_ids: Sequence[str]) -> int:
-    """Returns how many tasks of these queues wait for a retry, up to `COUNTED_MAX + 1` in each."""
     if not queue_ids:
         return 0
     with reading() as tx:

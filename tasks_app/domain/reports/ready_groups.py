@@ -28,5 +28,4 @@ def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
 
 
 def ready_tasks_sql(tx: Tx) -> str:
-    """Returns the SQL after FROM for a queue's READY tasks. Its one parameter is the queue's ID."""
     return f"orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s AND state = 'READY'"

@@ -19,7 +19,7 @@ from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.models.counts import count_sql
 
 STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
-SHORT_QUEUE: Final = 10_000  # With up to this many unfinished tasks, searching all of them is fast enough.
+SHORT_QUEUE: Final = 10_000
 SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked key are skipped
 
 
@@ -39,7 +39,7 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     unfinished = count_sql(tx.connection, "q", "queue_id", "unfinished")
     sql = f"SELECT has_fairness_keys, {unfinished} FROM orbit_queue q WHERE queue_id = %s"
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
-    if not has_keys:  # Without paused handlers and fairness keys, no task is blocked.
+    if not has_keys:
         return overdue
     # In a long queue, each priority's oldest task is tried first, because it is usually not blocked.
     groups = list(ready_groups(tx, queue_id)) if tasks > SHORT_QUEUE else []
@@ -54,17 +54,14 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
 def _starves_among(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, due_by: int, paused: Collection[int]
 ) -> bool:
-    """Returns whether this priority is starving in a queue with `paused` handlers.
-
-    The first overdue task of each other handler's group is tried first, since a whole search reads the paused tasks.
-    """
+    """Tries the first overdue task of each other handler's group first, since a whole search reads the paused tasks."""
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
         " AND dispatch_at <= %s AND available_at - dispatch_at = %s ORDER BY dispatch_at LIMIT 1"
     )
     queries = []
     for lane, handler_ref, tier in groups:
-        if tier in (0, -priority):  # The priority's tasks are in tier 0 under AGED, and in its own tier under STRICT.
+        if tier in (0, -priority):
             head_start_us = (priority + tier) * STEP_US
             queries.append((sql, [queue_id, lane, handler_ref, tier, due_by - head_start_us, head_start_us]))
     keys = {key for rows in tx.queries(*queries) for (key,) in rows} if queries else set()
@@ -92,7 +89,6 @@ def _is_oldest_unblocked(
 
 
 def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
-    """Returns whether one of the fairness keys lets its tasks start. None stands for tasks without a key."""
     if None in keys:
         return True
     named = {key for key in keys if key is not None}
@@ -101,7 +97,6 @@ def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> boo
 
 
 def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, paused: Collection[int] = ()) -> bool:
-    """Searches the whole queue, key by key, for a task of this priority that was due by then and is not blocked."""
     index = tx.dialect.force_index("task_of_fairness_key")
     # The priority is computed from the columns of the index, so that no row is read.
     overdue = (
@@ -113,7 +108,7 @@ def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, pause
     params = [queue_id, due_by, priority, *paused]
     if tx.row(f"{overdue} AND fairness_key IS NULL LIMIT 1", params):
         return True
-    after = ""  # The empty string sorts before every key.
+    after = ""
     while rows := tx.rows(f"{overdue} AND fairness_key > %s ORDER BY fairness_key LIMIT {SEEK_ROWS}", [*params, after]):
         gates = key_gates.read(tx, queue_id, {key for (key,) in rows})
         if any(gate.closed_reason(tx.now_us) is None for gate in gates.values()):

@@ -20,7 +20,7 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.states import Lane, TaskState
 
-LONG_QUEUE: Final = 10_000  # tasks; the count of a shorter queue is not cached
+LONG_QUEUE: Final = 10_000
 CACHE_FACTOR: Final = 20  # a count is cached for this multiple of the time it took
 FRONT_ROWS: Final = 500  # tasks that `longest_waits` reads per lane, handler and tier
 
@@ -34,7 +34,7 @@ class QueueStatistics:
     counts: Mapping[str, int]
     backlog: Mapping[int, int]
     oldest_waiting_ms: Mapping[int, int]
-    starts_left: int | None  # None: the queue has no start rate
+    starts_left: int | None
     next_start_at: int | None  # now, if a start is left
     head_task_id: str | None  # the first READY task in claim order
     backing_off: int  # the SCHEDULED tasks that have been tried before, and wait for their next try
@@ -44,7 +44,7 @@ class QueueStatistics:
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
     """Returns the queue's statistics, with counts for the given states.
 
-    A queue can have millions of ended tasks, so name only the states that you need. Raises NotFound, PermissionDenied.
+    A queue can have millions of ended tasks, so name only the states that you need.
     """
     budget = budget_of(queues.get(principal, queue_id))
     with reading() as tx:
@@ -66,13 +66,11 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
 
 
 def depth(queue_id: str) -> tuple[dict[int, int], dict[int, int]]:
-    """Returns only the `backlog` and `oldest_waiting_ms` of a queue's statistics."""
     with reading() as tx:
         return _by_priority(_count(tx, queue_id, frozenset({TaskState.READY}), tx.now_us).backlog, tx.now_us)
 
 
 def _by_priority(found: Backlog, now_us: int) -> tuple[dict[int, int], dict[int, int]]:
-    """Returns two mappings by priority: the number of waiting tasks, and the longest wait in milliseconds."""
     counts = {priority: waiting for priority, (waiting, _) in found.items()}
     return counts, {priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in found.items()}
 
@@ -82,11 +80,11 @@ class _Count:
     by_state: Mapping[str, int]
     backing_off: int
     backlog: Backlog
-    seconds: float = 0.0  # how long the count took
-    valid_until: float = 0.0  # in monotonic seconds
+    seconds: float = 0.0
+    valid_until: float = 0.0
 
 
-_long_queues: dict[tuple[str, frozenset[str]], _Count] = {}  # the cache, by queue ID and counted states
+_long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
 
 
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
@@ -136,13 +134,11 @@ def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
 
 
 def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) -> Backlog:
-    """Counts the due tasks that no worker has claimed. Of the READY ones, at most `rows_max` are counted."""
     by_priority, _ = _backlog_and_ready(tx, queue_id, now_us, rows_max=rows_max)
     return by_priority
 
 
 def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None) -> tuple[Backlog, int]:
-    """Returns the backlog, and how many of its tasks are READY."""
     claim_index, wake_index = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
     # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
     ready_tasks = f"orbit_task{claim_index} WHERE queue_id = %s AND state = 'READY'"
@@ -179,7 +175,6 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
     The result is exact in a STRICT namespace, where each priority is a tier. In an AGED namespace, priorities share a
     tier, and one whose tasks are all behind the first `FRONT_ROWS` is missing.
     """
-    # With `rows_max=0`, this finds only the due SCHEDULED tasks. The loop adds the READY ones.
     oldest = oldest_of(backlog(tx, queue_id, now_us, rows_max=0))
     ready = ready_tasks_sql(tx)
     for lane, handler_ref, tier in ready_groups(tx, queue_id):
@@ -199,8 +194,8 @@ def _head(tx: Tx, queue_id: str) -> str | None:
     """Returns the first READY task in claim order, even if it is blocked. Uses one seek per lane and handler."""
     index = tx.dialect.force_index("task_to_claim")
     heads = []
-    for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):  # every lane that a READY task can be in
-        handler_ref = 0  # This is below every handler's ID.
+    for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
+        handler_ref = 0
         while row := tx.row(
             f"SELECT handler_ref, tier, dispatch_at, available_at, task_id FROM orbit_task{index}"
             " WHERE queue_id = %s AND state = %s AND lane = %s AND handler_ref > %s"

@@ -33,7 +33,7 @@ _STATE_OF_KIND: Final = {_RETRYING: TaskState.SCHEDULED}
 
 class Count(NamedTuple):
     tasks: int
-    is_minimum: bool  # Counting stopped at a limit, so there may be more.
+    is_minimum: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,6 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     shares = max(1, len(namespace_ids))
     entries_max, inspected_max = ENTRIES_MAX // shares, INSPECTED_MAX // shares
     with reading() as tx:
-        # The one row beyond the limit shows whether a count is complete.
         index_counts = _count_entries(tx, _seeks_of_all_tasks(namespace_ids, tag), entries_max + 1)
         inspection_counts = _inspect(tx, _seeks_of_failed_and_unfinished(namespace_ids, tag), inspected_max)
 
@@ -67,7 +66,7 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     in_state = Counter({state.value: by_final_state[state] for state in FINAL_STATES})
     for final_state, kind, count in inspection_counts:
         by_kind[kind] += count
-        if final_state == NOT_ENDED:  # The index does not tell the unfinished states apart.
+        if final_state == NOT_ENDED:
             in_state[_STATE_OF_KIND.get(kind, kind)] += count
 
     def is_minimum(state: TaskState) -> bool:
@@ -84,7 +83,7 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
 
 
 def _seeks_of_all_tasks(namespace_ids: Sequence[str], tag: str) -> list[Query]:
-    any_state = any_handler = ()  # `tags.seeks` takes an empty filter to match everything.
+    any_state = any_handler = ()
     return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, any_state, any_handler)]
 
 
@@ -103,7 +102,6 @@ def _inspect(tx: Tx, seeks: Sequence[Query], limit: int) -> list[tuple[str, str,
 
 
 def _group_each(tx: Tx, seeks: Sequence[Query], columns: str, groups: str, limit: int) -> list[Any]:
-    """Selects `columns` of the first rows of each seek, and counts each seek's rows by `groups`, in one query."""
     if not seeks:
         return []
     selects = [

@@ -28,8 +28,6 @@ _KEY: Final = ("span_seconds", "began_at", "queue_id", "handler_ref")
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """The last `seconds`, shown in spans of `span_seconds`."""
-
     name: str
     seconds: int
     span_seconds: int
@@ -47,7 +45,6 @@ _GROUPS: Final = {
 
 
 def store() -> None:
-    """Adds this process's counts to the table. Called periodically."""
     counted = iter(tallies.drain().items())
     while batch := dict(islice(counted, BATCH_ROWS)):
         try:
@@ -60,7 +57,6 @@ def store() -> None:
 
 
 def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
-    """Adds each minute's tallies to the rows of its minute, ten minutes and hour, unless those are past retention."""
     now = tx.now_us if now_us is None else now_us
     rows: dict[tuple[int, int, str, int], list[int]] = {}
     for (minute, queue_id, handler_ref), numbers in counted.items():
@@ -106,11 +102,9 @@ class Figures:
 
     @property
     def per_minute(self) -> dict[str, float]:
-        """By event: accepted, started, succeeded, failed, retry_scheduled."""
         return {event.lower(): self.count_of(event) / self.minutes for event in COUNTED}
 
     def waited_ms(self, percent: int) -> int | None:
-        """Returns a percentile of the waits, interpolated in their histogram, or None if no task started."""
         return percentile(WAIT_BUCKETS_MS, self.numbers[len(COUNTED) :], percent)
 
 
@@ -134,8 +128,6 @@ def percentile(limits: Sequence[int], buckets: Sequence[int], percent: int) -> i
 
 @dataclass(frozen=True, slots=True)
 class ReportLine:
-    """Figures for one application, queue or handler: now, and for the same period a week earlier (None if unknown)."""
-
     identity: str
     name: str
     now: Figures
@@ -153,7 +145,6 @@ class Overview:
 
     @property
     def latest(self) -> tuple[Figures, Figures]:
-        """Returns the last hour and the hour before it, or the two halves of a one-hour period."""
         spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
         zeros = Figures(spans * self.period.span_seconds / 60)
         rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]
@@ -163,7 +154,6 @@ class Overview:
 def overview(
     period: Period, *, by: str, tenants: Tenants = None, application_id: str | None = None, queue_id: str | None = None
 ) -> Overview:
-    """Returns a period's completed spans, in total and by `application`, `queue` or `handler` (busiest first)."""
     queue_conditions, params = _queue_conditions(tenants, application_id, queue_id)
     identity, name, join = _GROUPS[by]
     sums = ", ".join(f"SUM(t.{column})" for column in COUNTER_COLUMNS)
@@ -186,7 +176,6 @@ def overview(
     before = {str(group_id): numbers for group_id, _, *numbers in old_groups}
 
     def line(identity: str, name: str, members: Collection[str]) -> ReportLine:
-        """Adds up the groups with the IDs in `members`. Without any rows from a week ago, there is no comparison."""
         earlier = zeros_before.plus(*(before[member] for member in members if member in before)) if before else None
         current = zeros_now.plus(*(now[member] for member in members if member in now))
         return ReportLine(identity, name, current, earlier)
@@ -219,5 +208,5 @@ def _full_hours_a_week_before(begin: int, end: int) -> tuple[int, int]:
     hour_us = 3600 * US_PER_SECOND
     old_begin, old_end = (at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end))
     old_begin -= old_begin % hour_us
-    old_end += -old_end % hour_us  # This rounds up.
+    old_end += -old_end % hour_us
     return old_begin, old_end

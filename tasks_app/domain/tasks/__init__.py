@@ -1,16 +1,12 @@
-"""The lifecycle of a task, from acceptance to its final state. Each operation has its own module.
+"""The lifecycle of a task, from acceptance to its final state. docs/internals/architecture.md has a map.
 
 A task passes through `submission`, `claims` and `attempts`. `sweeps` acts when its deadlines pass, and `workflows`
 keeps its progress between attempts. `queries` reads tasks, `controls` cancels and replays them, and `unknown` resolves
-those whose outcome is unknown. docs/internals/architecture.md has a map.
+those whose outcome is unknown.
 
-Most operations lock their tasks (`records`), collect the changes in a `Ledger` (`ledger`), and write them with `flush`.
-A function whose name ends in `_in` runs in a transaction that its caller has opened.
+Most operations lock their tasks (`records`), collect the changes in a `Ledger`, and write them with `flush`. A function
+whose name ends in `_in` runs in a transaction that its caller has opened.
 
-These terms recur in the subpackages:
-
-- A *plan* is a schedule, and a *burst* is a debounce group.
-- A *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
 - A *budget* is the number of starts that a rate limit still allows.
 - An *open step* must not run twice, and has begun without a known outcome.
 - A *dead letter* is a failed task that has been neither replayed nor dismissed.

@@ -26,7 +26,6 @@ def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids:
     """
     caused: set[str] = set()
     for batch in in_batches(task_ids):
-        # A child is judged by its parent's idempotency key, and any other task by its own.
         parents = with_ids(Task, batch).values_list("task_id", "parent_task_id")
         key_owners = {task_id: parent_id or task_id for task_id, parent_id in parents}
         # A reference is derived from an idempotency key, so only tasks with a reference need their key looked up.
@@ -38,7 +37,6 @@ def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids:
 
 
 def keys_caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, keys: Mapping[str, str]) -> set[str]:
-    """Like `caused_by_cancel`, for tasks whose idempotency keys are known. `keys` has them by task ID."""
     causes = {task_id: cause_in(key) for task_id, key in keys.items()}
     canceled = with_ids(Task, set(causes.values()) - {None}).filter(_WAS_CANCELED, namespace_id__in=namespace_ids)
     views = reads.summaries(list(canceled.values_list("task_id", flat=True)))

@@ -1,7 +1,7 @@
 """Cancels one locked task, or asks the worker that runs it to stop.
 
 The work of an UNKNOWN task may have been done, so its cancel is only recorded. It ends the task if the task would
-otherwise run again (`unknown/reconciliation.py`).
+otherwise run again.
 """
 
 from typing import Any, Final
@@ -17,10 +17,7 @@ CANCELABLE: Final = UNFINISHED
 
 
 def require_cancelable(row: TaskRow, revision: int | None) -> None:
-    """Checks that a task can be canceled and has this revision. A task that is already being canceled passes.
-
-    Raises FailedPrecondition if it has ended in another way, and RevisionConflict.
-    """
+    """Checks that a task can be canceled and has this revision. A task that is already being canceled passes."""
     if row.replayed_as is not None and revision is not None:
         require_revision(row, revision)  # The caller has not seen the replay, which its cancel would reach.
     if row.state is TaskState.CANCELED or was_requested(row):
@@ -38,10 +35,7 @@ def was_requested(row: TaskRow) -> bool:
 def add_cancel(
     ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, request_data: dict[str, Any] | None = None
 ) -> None:
-    """Cancels a cancelable task with the ledger's next flush, or records the request if it is running or UNKNOWN.
-
-    `request_data` is added to the CANCEL_REQUESTED event.
-    """
+    """Cancels a cancelable task with the ledger's next flush, or records the request if it is running or UNKNOWN."""
     revision = row.revision  # The ledger raises the row's revision, and the audit entry needs the earlier one.
     data = {"reason": reason} if reason else None
     requested = {"cancel_requested_at": ledger.tx.now_us}

@@ -27,8 +27,6 @@ MERGE_ID_SQL: Final = "(SELECT m.merge_id FROM orbit_merged_call m WHERE m.call_
 
 
 class MergingCall(NamedTuple):
-    """A new call that replaces or joins a task."""
-
     earlier_task_id: str
     task_id: str  # the task that does the work from now on
     call_id: str  # the ID of the call's own task, or its reference if it has created none
@@ -45,10 +43,8 @@ class Calls(NamedTuple):
 
 
 class SharedTask(NamedTuple):
-    """The task that does the work of a merge."""
-
     task_id: str
-    is_wanted: bool  # Some call has not been withdrawn.
+    is_wanted: bool
 
 
 def record(tx: Tx, namespace_id: str, calls: Sequence[MergingCall]) -> None:
@@ -64,7 +60,7 @@ def record(tx: Tx, namespace_id: str, calls: Sequence[MergingCall]) -> None:
     tags_by_task = {task_id: decode_tags(tags) for task_id, tags, _ in earlier_tasks}
     merge_by_task = {task_id: merge_id for task_id, _, merge_id in earlier_tasks if merge_id is not None}
     stored_merges = set(merge_by_task.values())
-    newest: dict[str, str] = {}  # the task of each merge that is new or has a new task
+    newest: dict[str, str] = {}
     members: list[tuple[str, str, Sequence[str]]] = []
     for earlier_id, task_id, call_id, tags in calls:
         if earlier_id not in merge_by_task:

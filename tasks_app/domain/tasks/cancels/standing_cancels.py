@@ -28,15 +28,14 @@ class Criteria(NamedTuple):
     queue_ids: Sequence[str] | None = None
     states: Sequence[str] | None = None
     handler: str | None = None
-    handler_label: str | None = None  # a name or NAME@VERSION, as in the admin site
+    handler_label: str | None = None
     priorities: Sequence[int] | None = None
     resource_key: str | None = None
     fairness_key: str | None = None
-    enqueued_from: int | None = None  # the earliest time of enqueuing that matches
+    enqueued_from: int | None = None
     tag: str | None = None
 
     def matches(self, task: TaskView) -> bool:
-        """Whether the task matches, apart from its state and its time."""
         return (
             (self.queue_ids is None or task.queue_id in self.queue_ids)
             and self.handler in (None, task.handler)
@@ -56,8 +55,6 @@ class Criteria(NamedTuple):
 
 
 class Order(NamedTuple):
-    """One standing cancel: an order to cancel the matching tasks that were enqueued before a time."""
-
     enqueued_before: int
     criteria: Criteria
     actor: Actor
@@ -98,7 +95,6 @@ def store(namespace_ids: Sequence[str], order: Order) -> None:
 
 
 def query(namespace_id: str, enqueued_at: int) -> Query:
-    """Selects the arguments of `Order.from_row` for the orders that can cover a task enqueued at this time or later."""
     return (
         "SELECT enqueued_before, criteria, actor_kind, actor, reason FROM orbit_standing_cancel"
         " WHERE namespace_id = %s AND enqueued_before > %s ORDER BY enqueued_before",
@@ -107,7 +103,6 @@ def query(namespace_id: str, enqueued_at: int) -> Query:
 
 
 def exists(namespace_id: str, enqueued_at: int | None) -> Query:
-    """Returns an SQL expression for whether `query` finds an order. None applies to a task that was in no outbox."""
     if enqueued_at is None:
         return "FALSE", ()
     sql, params = query(namespace_id, enqueued_at)

@@ -39,7 +39,7 @@ IsOver = Callable[[], bool]
 
 @dataclass(slots=True)
 class Report:
-    """What a run did. A task that it has not reached has no result."""
+    """A task that the run has not reached has no result."""
 
     results: dict[str, Result] = field(default_factory=dict)
     cancellations: Cancellations = field(default_factory=Cancellations)
@@ -47,20 +47,16 @@ class Report:
 
     @property
     def is_outage(self) -> bool:
-        """Whether the run ended because the database is unavailable."""
         failure = self.failure
         return failure is not None and (isinstance(failure, Unavailable) or is_database_unavailable(failure))
 
     def complete(self) -> Report:
-        """Returns the report, or raises its failure."""
         if self.failure is not None:
             raise self.failure
         return self
 
 
 class Verb(ABC):
-    """An action with its options."""
-
     STATES: ClassVar[frozenset[TaskState]]  # The action applies only to tasks in these states,
     ELIGIBLE: ClassVar[Q] = Q()  # and a filter selects only those of them that meet this condition.
     SHARES_TRANSACTIONS: ClassVar[bool] = False

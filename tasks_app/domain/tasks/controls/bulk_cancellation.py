@@ -30,7 +30,7 @@ from tasks_app.models import Child, Event, Task
 from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
-COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
+COUNTED_TASKS_MAX: Final = 5000
 # The first pass reports no result for these tasks, because the second finds them again.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
 # The events with which a task stops running without having been canceled.
@@ -38,8 +38,6 @@ _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED,
 
 
 class Position(NamedTuple):
-    """Where to continue. A cursor has these values."""
-
     after: str | None = None  # the last task that the current pass has handled
     deferred_since: int | None = None  # the time at which the first page that needs a second pass began
     is_second_pass: bool = False
@@ -47,7 +45,6 @@ class Position(NamedTuple):
 
 
 def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:
-    """Counts the next cancelable tasks that match. Returns the count and the position to continue from, or None."""
     task_ids, after = task_lists.matching_ids(
         principal, _cancelable(wanted), limit=COUNTED_TASKS_MAX, after=start.after
     )
@@ -60,7 +57,7 @@ def cancel_page(
     """Cancels the next tasks that match. Returns the results and the position to continue from, or None at the end.
 
     The oldest go first, because they are closest to starting. A task that the first pass leaves alone still matches in
-    the second, and has its result then. Raises NotFound or PermissionDenied for the queue of the filter.
+    the second, and has its result then.
     """
     # Calls that share a task have the same queue and handler, but their own tags and parents.
     calls = Calls(tags=() if wanted.tag is None else (wanted.tag,), parent_id=wanted.parent_task_id)
@@ -113,7 +110,7 @@ def _position_after_first_pass_page(
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None
         deferred_after = start.after
-    else:  # An earlier page has already fixed where the second pass begins.
+    else:
         deferred_since = start.deferred_since
         deferred_after = start.deferred_after
     if rest is not None:
@@ -126,7 +123,6 @@ def _position_after_first_pass_page(
 def _cancel_next(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
-    """Continues one pass for a page, or until `is_over()`. It always makes some progress."""
     task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
     # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
@@ -210,14 +206,10 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
 
 
 def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, before: int) -> None:
-    """Stores a standing cancel for the matching tasks that were written to an outbox before a time.
-
-    Raises NotFound or PermissionDenied for the queue of the filter.
-    """
     if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
         return
     if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)  # This only checks that the principal may see the queue.
+        queues.get(principal, wanted.queue_id)
     order = standing_cancels.Order(before, _criteria(principal, wanted), cancel.actor, cancel.reason)
     standing_cancels.store([principal.namespace_id], order)
 

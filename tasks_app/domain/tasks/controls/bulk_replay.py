@@ -47,7 +47,7 @@ _FAMILIES_PER_READ: Final = 25
 class ReplayCriteria:
     """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag. None matches any.
 
-    They must meet `Replay.ELIGIBLE`. If `priority` is None, each task keeps its own.
+    If `priority` is None, each task keeps its own.
     """
 
     queue_id: str
@@ -68,9 +68,8 @@ def replay_many(
 ) -> list[ReplayedItem]:
     """Replays a selection, children first and one transaction per task, until `is_over()` returns True.
 
-    The selection is stored with the idempotency key before the first replay. Repeating the key covers the same tasks,
-    returns the same receipts, and retries the tasks that were rejected or not reached. Raises InvalidArgument,
-    NotFound, PermissionDenied, IdempotencyConflict and Unavailable, all before any replay.
+    Repeating the key covers the same tasks, returns the same receipts, and retries the tasks that were rejected or not
+    reached. Errors are raised only before the first replay.
     """
     sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
     # Callers' keys cannot contain a space, so an item's key never collides with one of them.
@@ -137,11 +136,10 @@ def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
         allowed = sorted(state.value for state in REPLAYABLE)
         raise errors.InvalidArgument.field("states", "must contain only CANCELED, EXPIRED and FAILED", allowed=allowed)
     errors.require_range("priority", criteria.priority, *priority_range(principal.policy))
-    queues.get(principal, criteria.queue_id)  # This only checks that the principal may see the queue.
+    queues.get(principal, criteria.queue_id)
 
 
 def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
-    """Returns the IDs of the oldest matching tasks. IDs begin with the acceptance time, so they give the order."""
     tasks = Task.objects.filter(Replay.ELIGIBLE, namespace_id=principal.namespace_id, queue_id=criteria.queue_id)
     if criteria.states == {TaskState.FAILED}:  # These are the dead letters, which have an index in this order.
         tasks = using_index(tasks.filter(attention="DEAD"), "task_needing_attention")
@@ -160,7 +158,7 @@ def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[
     A replayed parent reads the outcomes of its children, so those are replayed first. If the limit is reached within a
     family, the parent is left out.
     """
-    selection: dict[str, None] = {}  # an ordered set
+    selection: dict[str, None] = {}
     for parents in in_batches(oldest, _FAMILIES_PER_READ):
         for batch in in_batches(children_first(tx, parents)):
             matching = {*oldest, *_matching(set(batch).difference(oldest), criteria)}
@@ -171,9 +169,8 @@ def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[
 
 
 def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
-    """Returns those of the tasks that match the criteria.
-
-    The queue and the state are compared in Python, so that the database cannot prefer their index to the primary key.
+    """The queue and the state are compared in Python, so that the database cannot prefer their index to the primary
+    key.
     """
     open_tasks = with_ids(Task, task_ids).filter(Replay.ELIGIBLE)
     rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")

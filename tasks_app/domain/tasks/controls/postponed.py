@@ -18,7 +18,7 @@ from tasks_app.models import Handler, Queue
 from tasks_app.states import Lane, TaskState
 
 TASKS_MAX: Final = 500
-HORIZON_US: Final = 15 * US_PER_SECOND  # how far ahead one call schedules tasks
+HORIZON_US: Final = 15 * US_PER_SECOND
 TOLERANCE_US: Final = 5 * US_PER_SECOND  # A wait is shortened only if that saves more than this.
 
 
@@ -29,10 +29,7 @@ class _Postponed(NamedTuple):
 
 
 def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, delay_ms: int, interval_ms: int) -> int:
-    """Makes one task due after `delay_ms`, and one more per interval. Returns how many waits it has shortened.
-
-    Raises PermissionDenied for a queue outside the scope.
-    """
+    """Makes one task due after `delay_ms`, and one more per interval. Returns how many waits it has shortened."""
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
     offsets = range(delay_ms * US_PER_MS, HORIZON_US, max(1, interval_ms * US_PER_MS))[:TASKS_MAX]
@@ -64,11 +61,10 @@ def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> 
 
 
 def _reschedule(tx: Tx, due_times: dict[_Postponed, int]) -> int:
-    """Sets `available_at` of the tasks, and returns their number. It skips those that are locked or have changed."""
     ledger = Ledger(tx)
     moved = 0
     for row in rows.lock(tx, [task.task_id for task in due_times], skip_locked=True).values():
-        due_at = due_times.get(_Postponed(row.available_at, row.task_id, row.attempts))  # None if it has changed
+        due_at = due_times.get(_Postponed(row.available_at, row.task_id, row.attempts))
         if due_at is not None and row.state is TaskState.SCHEDULED:
             ledger.note(row, changes={"available_at": due_at})
             moved += 1

@@ -40,8 +40,6 @@ class Reasoned(Message, kw_only=True):
 
 
 class RelayedCancel(Reasoned):
-    """One cancel as a relay sends it. `CancelRequest` explains the members."""
-
     task_id: Id
     scope: Annotated[Omittable[str], choice(SCOPES)] = None
     defer: bool = False
@@ -64,8 +62,7 @@ def cancel_for_relay(
 ) -> dict[str, CancelAnswer]:
     """Cancels the tasks for up to `WORK_SECONDS`, and returns the answers by task ID.
 
-    An answer that is `pending` tells the relay to send the cancel again. Tasks that are missing or outside the
-    principal's scope have no answer.
+    Tasks that are missing or outside the principal's scope have no answer.
     """
     cancels = {task_id: cancel_of(request, actor) for task_id, request in requests.items()}
     ends_at = time.monotonic() + WORK_SECONDS

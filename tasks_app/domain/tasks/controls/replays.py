@@ -91,7 +91,6 @@ def replay(
         audit_data["steps_discarded"] = "all"
 
     def earlier_receipt(otherwise: OrbitError) -> Receipt:
-        """Returns the receipt if this request is a repeat of one that succeeded. If not, raises `otherwise`."""
         receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
         if receipt is None:
             raise otherwise
@@ -188,7 +187,6 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
 
 
 def _expires_in_ms(task: Task) -> int | None:
-    """Returns the period from a task's call to its deadline, or None if its caller set no deadline."""
     if task.deadline_at is None:
         return None
     return task.expires_in_ms or (task.deadline_at - task.created_at) // timedelta(milliseconds=1)
@@ -255,7 +253,6 @@ def was_undone(task: Task) -> bool:
 
 
 def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
-    """Makes a replay a child of the original task's parent, if the parent is unfinished."""
     for parent in _lock_with_parent(tx, source_id).values():
         if parent.task_id != source_id and parent.state not in FINAL_STATES:
             Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)
@@ -265,10 +262,7 @@ def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
 
 
 def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
-    """Undoes a replay that has not started: cancels the new task, so that the original can be replayed again.
-
-    Raises PermissionDenied, and FailedPrecondition if the task was not replayed or the new task has started.
-    """
+    """Undoes a replay that has not started: cancels the new task, so that the original can be replayed again."""
 
     def run(tx: Tx) -> None:
         new_id = Task.objects.filter(task_id=source_id).values_list("replayed_as", flat=True).first()
@@ -306,10 +300,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
 
 
 def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> None:
-    """Takes a FAILED task out of the dead letters. Idempotent.
-
-    Raises NotFound, PermissionDenied, FailedPrecondition (not FAILED, or replayed; checked first) and RevisionConflict.
-    """
+    """Takes a FAILED task out of the dead letters. Idempotent."""
 
     def run(tx: Tx) -> None:
         row = lock_own(tx, principal, task_id)
@@ -324,7 +315,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
             require_revision(row, revision)
             ledger = Ledger(tx)
             ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
-            ledger.sequences.note_end(row, leaves=True)  # If the task has halted a sequence, that now continues.
+            ledger.sequences.note_end(row, leaves=True)
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
             ledger.flush()
 

@@ -36,11 +36,6 @@ _ALREADY_DUE: Final = "the task is already due, but is held back, for example by
 
 
 def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> None:
-    """Makes a delayed or retrying task due now. Does nothing if it is already due.
-
-    Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
-    """
-
     def run(tx: Tx) -> None:
         ledger = Ledger(tx)
         _make_due(ledger, rows.lock_own(tx, principal, task_id), revision, reason, actor)
@@ -52,8 +47,6 @@ def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | 
 def run_many_now(
     principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
 ) -> dict[str, OrbitError | None]:
-    """Makes the tasks due in one transaction. Returns each task's refusal, or None."""
-
     def run(tx: Tx) -> dict[str, OrbitError | None]:
         refusals: dict[str, OrbitError | None] = dict.fromkeys(revisions)
         ledger = Ledger(tx)
@@ -91,8 +84,6 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
 
 @dataclass(frozen=True, slots=True)
 class Criteria:
-    """Selects retrying tasks. With `delayed`, it also selects those that wait for their first attempt."""
-
     queue_id: str | None
     handler: str | None
     fairness_key: str | None
@@ -104,9 +95,8 @@ class Criteria:
 def select_page(
     principal: Principal, criteria: Criteria, *, as_of: int, after: str | None
 ) -> tuple[dict[str, int], str | None]:
-    """Returns the revisions of the next matches that are unchanged since `as_of`, and where to continue, if anywhere.
-
-    Raises NotFound or PermissionDenied for the queue.
+    """Returns the revisions of the next matches that are unchanged since `as_of`, and where to continue, if
+    anywhere.
     """
     wanted = TaskFilter(
         queue_id=criteria.queue_id,
@@ -114,7 +104,7 @@ def select_page(
         handler=criteria.handler,
         fairness_key=criteria.fairness_key,
         tag=criteria.tag,
-        created_to=as_of + 1,  # The bound is exclusive.
+        created_to=as_of + 1,
     )
     has_wanted_wait = "(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s"
     conditions: list[Query] = [

@@ -1,4 +1,4 @@
-"""Changes the states of tasks. `transitions.py` has the `Ledger`, which every operation writes through.
+"""Changes the states of tasks. Every operation writes through the `Ledger`.
 
 A *flush* writes what the ledger has collected. A task is *leased* while it is RESERVED or RUNNING, and both states
 count as running for the limits.

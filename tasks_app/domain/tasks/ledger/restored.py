@@ -21,7 +21,6 @@ _MESSAGE: Final = "the database was restored from a backup, and this {} may have
 
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
-    """Makes a locked, unfinished task UNKNOWN, and opens its inquiry. `step_details` describes its open step."""
     if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
         return  # That record is in the project's database, so it also shows whether the task ran after the backup.
     subject = "task" if step_details is None else "step"
@@ -49,7 +48,6 @@ def _is_looking_for_completion_record(row: TaskRow) -> bool:
 
 
 def must_not_start(row: TaskRow) -> bool:
-    """Whether a task that has just become due is unsafe to repeat, and may have run before a restore."""
     return row.may_have_run and row.retry_mode == RetryMode.NEVER and not row.attempts
 
 

@@ -11,8 +11,6 @@ from tasks_app.states import AttemptState, TaskState
 
 
 class TaskUpdate(NamedTuple):
-    """The state and token that a task's row has now, and the columns to write to it."""
-
     state: TaskState
     fencing_token: int
     columns: dict[str, Any]

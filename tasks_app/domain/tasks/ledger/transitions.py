@@ -53,8 +53,6 @@ class StaleGuard(Exception):
 
 
 class _Permit(NamedTuple):
-    """The concurrency limits that a task counts against."""
-
     application_id: str
     namespace_id: str
     queue_id: str
@@ -62,8 +60,6 @@ class _Permit(NamedTuple):
 
 
 class _CountedEvent(NamedTuple):
-    """The arguments of `tallies.count`, which is called after the commit."""
-
     event: EventType
     queue_id: str
     handler_ref: int
@@ -71,35 +67,33 @@ class _CountedEvent(NamedTuple):
 
 
 class Ledger:
-    """Collects the changes of one transaction, and writes them in `flush`."""
-
     def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
         self.tx = tx
-        self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache that `finishing.py` fills and reads
-        self._checks_limits = checks_limits  # False for submissions that ignore the quotas
+        self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache for finishing attempts
+        self._checks_limits = checks_limits
         self._queues: dict[str, tuple[int, int]] = {}  # by ID: the changes to the counts (unfinished, running)
         self._applications: dict[str, tuple[int, int]] = {}
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
-        self.keys = KeyChanges()  # of fairness keys
+        self.keys = KeyChanges()
         self.holds = Holds()
         self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
         self._reset()
 
     def _reset(self) -> None:
         """Empties the collections that every flush writes. Most of those in `__init__` wait for the last flush."""
-        self._updates: dict[str, TaskUpdate] = {}  # by task
+        self._updates: dict[str, TaskUpdate] = {}
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
         self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
-        self._begun: dict[str | None, Sequence[Any]] = {}  # the rows of new attempts, by attempt ID
+        self._begun: dict[str | None, Sequence[Any]] = {}
         self._resources = resource_keys.Changes()
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
-        self._ended: list[Ended] = []  # for the metrics and the log
-        self._failed: list[str] = []  # the tasks to report to failure watches
+        self._ended: list[Ended] = []
+        self._failed: list[str] = []
         self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
-        self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns, by task
+        self._tag_rows: dict[str, dict[str, Any]] = {}
         self._counted: list[_CountedEvent] = []
 
     def move(
@@ -155,7 +149,6 @@ class Ledger:
         data: dict[str, Any] | None = None,
         changes: dict[str, Any] | None = None,
     ) -> None:
-        """Changes other columns of a locked task and keeps its state (a cancel request, a dismissal, a new lease)."""
         self._write(task, dict(changes or {}), event, data)
 
     def add(self, task: TaskRow) -> None:
@@ -186,11 +179,9 @@ class Ledger:
         self._hint_work_added(task)
 
     def count_retry(self, task: TaskRow) -> None:
-        """Counts a retry that has no event of its own."""
         self._counted.append(_CountedEvent(EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
 
     def also(self, sql: str, params: Sequence[Any]) -> None:
-        """Adds a statement that runs after the updates of the tasks."""
         self._statements.append((sql, params))
 
     def write_audit(self, actor: Actor, action: str, row: TaskRow, *, revision: int | None = None, **more: Any) -> None:
@@ -201,7 +192,6 @@ class Ledger:
         self._audit_entries.append(entry)
 
     def begin_attempt(self, task: TaskRow, starter: Starter) -> None:
-        """Records the attempt of a task that was just moved to RUNNING."""
         attempt = (task.attempt_id, task.task_id, task.attempts, task.fencing_token)
         worker = (starter.session_id, starter.worker_name, settings.ORBIT.node_id)
         declared = starter.declarations.get(task.handler_ref, UNDECLARED)
@@ -215,7 +205,6 @@ class Ledger:
         )
 
     def note_attempt(self, attempt_id: str, **columns: Any) -> None:
-        """Changes columns of a RUNNING attempt. Attempts that change the same columns share one statement."""
         self._attempts[tuple(columns)][attempt_id] = columns
 
     def hint(self, hint: Hint) -> None:
@@ -232,12 +221,10 @@ class Ledger:
         return running
 
     def keyless_running_change(self, queue_id: str) -> int:
-        """Returns the unwritten change in the number of a queue's reserved and running tasks without a fairness key."""
         return self._keyless_running[queue_id]
 
     @property
     def changed_queues(self) -> set[str]:
-        """The queues whose rows the last flush may lock."""
         return {*self._queues, *self.keys.queues}
 
     @property
@@ -256,7 +243,7 @@ class Ledger:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [update_tasks(self.tx, self._updates)] if self._updates else []
         self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
-        self.keys.note_tasks_written()  # From now on, counting the task rows includes these changes.
+        self.keys.note_tasks_written()
         self._keyless_running.clear()
         if is_last:
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
@@ -270,8 +257,6 @@ class Ledger:
         if self._events:
             self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
         self._reset()
-
-    # -- The steps of `flush`
 
     def _advance_sequences(self) -> None:
         new_heads, writes = sequences.advance(self.tx, self.sequences)
@@ -310,10 +295,9 @@ class Ledger:
         if self._resources:
             self._check_guards(self.tx.script(writes))
             self.keys.note_opened(resource_keys.update_permits(self.tx, self._resources))
-            writes = []  # They have been sent.
+            writes = []
         if is_last and self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
-        # A queue that has a count part of this server is counted there, instead of in the queue's own row.
         parts = count_parts.this_process.parts_in(queues)
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
         if is_last and self.keys:
@@ -341,19 +325,16 @@ class Ledger:
         return row_counts + self.tx.script([*key_writes, *counters])
 
     def _counters_lock_queues_of_keys(self, parts: Collection[str]) -> bool:
-        """Whether the counter updates lock the row of each queue with changed keys. Updates of count parts do not."""
+        """Updates of count parts do not lock the queue's row."""
         return all(self.running_change(queue_id) != 0 for queue_id in self.keys.queues) and not parts
 
     def _check_guards(self, row_counts: list[int]) -> None:
         if self._updates and row_counts[0] != len(self._updates):
             raise StaleGuard(f"the guarded update matched {row_counts[0]} rows, {len(self._updates)} were locked")
 
-    # -- What every change of a task involves
-
     def _write(
         self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
     ) -> None:
-        """Collects the update of a task and its event, and copies the new values, apart from the state, to `task`."""
         if event is not None:
             self._count_event(task, columns, event)
             self._add_event(task, columns, event, data)
@@ -377,7 +358,6 @@ class Ledger:
         self._counted.append(_CountedEvent(event, task.queue_id, task.handler_ref, ran_us))
 
     def _add_event(self, task: TaskRow, columns: dict[str, Any], event: EventType, data: dict[str, Any] | None) -> None:
-        """Collects an event's row and its hint. Most events also add the task's next revision to `columns`."""
         now_us = self.tx.now_us
         if event not in states.EVENTS_WITHOUT_REVISION:
             columns["revision"] = task.revision + 1
@@ -442,10 +422,7 @@ class Ledger:
     def _adds_work(self) -> bool:
         return any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
 
-    # -- Optional features
-
     def _open_inquiry_before_ending(self, task: TaskRow, to: TaskState, *, is_lost: bool) -> bool:
-        """Opens an inquiry if `to` is an unsuccessful ending of work that may have committed. Says whether it did."""
         if to not in states.REPLAYABLE:
             return False
         kind = inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)
@@ -503,7 +480,7 @@ class Ledger:
             self._note_if_claimable(task)
 
     def _note_if_claimable(self, task: TaskRow) -> None:
-        """Adds a READY task to its fairness key's backlog. If it has a resource key, `resource_keys.py` does that."""
+        """A task with a resource key joins its fairness key's backlog only when it gets a permit."""
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
@@ -519,7 +496,7 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
         columns.setdefault("lane", _ready_lane(task).value)
     elif before is TaskState.READY:
         columns |= {"lane": Lane.OPEN.value, "visible_at": None}
-    elif to is TaskState.SCHEDULED:  # This is a retry, unless the caller names another lane.
+    elif to is TaskState.SCHEDULED:
         columns.setdefault("lane", Lane.BACK_OFF.value)
     elif before is TaskState.SCHEDULED:
         columns.setdefault("lane", Lane.OPEN.value)

@@ -32,8 +32,6 @@ _versions: dict[int, str] = {}  # by `handler_ref`. A handler's row never change
 
 
 class Listed(NamedTuple):
-    """An ending, as a worker gets it."""
-
     ending_id: str
     task_id: str
     handler: str
@@ -106,7 +104,6 @@ def _renew(namespace_id: str, handlers: Collection[str], column: str, expires_at
 
 
 def awaits_on_settled(task_id: str, now_us: int) -> bool:
-    """Whether the task has an unconfirmed settlement, and workers have been asking for those of its handler."""
     settlement = Ending.objects.filter(task_id=task_id, kind=EndingKind.SETTLEMENT.value).first()
     if settlement is None:
         return False
@@ -116,8 +113,6 @@ def awaits_on_settled(task_id: str, now_us: int) -> bool:
 
 
 def confirm(principal: Principal, ending_ids: Collection[str]) -> None:
-    """Removes these endings from what `watch` returns. Those that the credential may not see are ignored."""
-
     def delete(tx: Tx) -> None:
         # A DELETE with these conditions could choose another index, and would then lock other rows on MySQL.
         rows = tx.rows(
@@ -133,16 +128,11 @@ def confirm(principal: Principal, ending_ids: Collection[str]) -> None:
 
 
 def forget_failure(task_id: str) -> None:
-    """Takes back the failure that this transaction has recorded for a task."""
     Ending.objects.filter(pk=task_id).delete()
 
 
 def record_statements(tx: Tx, events: Sequence[tuple[EventRow, int]], failed_ids: Collection[str]) -> list[Query]:
-    """Builds the statements that record the endings of a flush. They run after the update of the tasks.
-
-    `events` are those of ended and UNKNOWN tasks, each with its task's `handler_ref`. `failed_ids` are the tasks that
-    have just ended without success.
-    """
+    """Builds the statements that record the endings of a flush. They run after the update of the tasks."""
     statements = [_record_failures(tx, failed_ids)] if failed_ids else []
     rows = [
         (e.event_id, e.namespace_id, kind.value, handler_ref, e.task_id, e.queue_id, e.state, e.revision, e.type)
@@ -172,7 +162,6 @@ def _record_failures(tx: Tx, task_ids: Collection[str]) -> Query:
 
 
 def remember_versions(versions: Mapping[int, str]) -> None:
-    """Caches the versions of these handlers, so that the end of a task needs no query for its own."""
     if len(_versions) > _CACHE_SIZE_MAX:
         _versions.clear()
     _versions.update(versions)

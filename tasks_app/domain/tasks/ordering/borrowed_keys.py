@@ -6,7 +6,7 @@ The key's row in `UniqueKey` names the newest task with that key. A second row, 
 - The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
   duplicate would be a deadlock, because that task waits for the replay.
 
-The lock on the first row protects both. `claims/earlier_runs.py` keeps the two tasks apart.
+The lock on the first row protects both.
 """
 
 import hashlib
@@ -29,7 +29,6 @@ class KeyUsers(NamedTuple):
 
 
 def users_of_keys(task_ids: Collection[str]) -> dict[str, KeyUsers]:
-    """Returns the users of each task's unique key, without locking them."""
     if not task_ids:
         return {}
     scopes = with_ids(Task, task_ids).values_list("pk", "queue_id", "handler__handler", "unique_key")

@@ -62,7 +62,7 @@ def _follows_late_attempts(task: TaskRow) -> bool:
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """Returns the statement that marks an attempt as ended without an outcome. A delayed renewal cannot undo it."""
+    """A delayed renewal cannot undo this mark."""
     return "UPDATE orbit_attempt SET has_ended = TRUE WHERE attempt_id = %s", [attempt_id]
 
 
@@ -78,7 +78,6 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks whose earlier run (see `waiting_for_earlier_run`) is still being renewed."""
     by_last_run = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
     reported = [attempt for attempt in _last_if_lost(by_last_run) if is_still_reported(attempt, tx.now_us)]
     return {by_last_run[attempt.task_id].task_id for attempt in reported}
@@ -118,15 +117,13 @@ def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
-    """Returns the name of the worker for each of the tasks whose last attempt still runs after it was told to stop."""
     without_outcome = _last_in(task_ids, [AttemptState.LOST, AttemptState.RUNNING])
     renewed = [attempt for attempt in without_outcome if attempt.runs_until is not None]
-    now_us = database_now_us() if renewed else 0  # Without attempts, the time is not used, so its query is saved.
+    now_us = database_now_us() if renewed else 0
     return {attempt.task_id: attempt.worker_name for attempt in renewed if is_still_reported(attempt, now_us)}
 
 
 def may_still_act(task_ids: Collection[str]) -> set[str]:
-    """Returns those of the tasks whose late attempt is reported as running, or about which an inquiry is due."""
     if not task_ids:
         return set()
     inquiries = with_ids(Inquiry, task_ids).filter(due_at__isnull=False, task__state=TaskState.UNKNOWN)

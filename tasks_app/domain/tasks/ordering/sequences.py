@@ -1,8 +1,7 @@
 """Moves sequences forward when their tasks end (docs/internals/decisions/keys.md).
 
-If the next head cannot be woken yet, the sequence gets a `recheck_at` for `sweeps/sequence_rechecks.py`.
-
-Places change only while the sequence's row is locked, so a task that is accepted while the head ends is not missed.
+If the next head cannot be woken yet, the sequence gets a `recheck_at` for a sweep. Places change only while the
+sequence's row is locked, so a task that is accepted while the head ends is not missed.
 """
 
 import hashlib
@@ -39,8 +38,6 @@ recheck_expected: Final = threading.Event()
 
 @dataclass(slots=True)
 class SequenceRow:
-    """A locked row of `orbit_sequence`."""
-
     sequence_id: str
     head_id: str
     head_position: int
@@ -53,7 +50,7 @@ _COLUMNS: Final = [field.name for field in fields(SequenceRow)]
 
 
 class Place(NamedTuple):
-    """A row of `orbit_sequence_place`. `due_at` is the end of the task's own delay, if it has one."""
+    """`due_at` is the end of the task's own delay, if it has one."""
 
     task_id: str
     sequence_id: str
@@ -70,10 +67,8 @@ class NewHead(NamedTuple):
 
 
 class Changes:
-    """The changes to sequences that a ledger has yet to write."""
-
     def __init__(self) -> None:
-        self.sequence_ids: set[str] = set()  # whose heads may have changed or failed
+        self.sequence_ids: set[str] = set()
         self.leaving: set[str] = set()  # the tasks that give up their places
         self.rechecked: set[str] = set()  # the sequences whose `recheck_at` is being served
         self.tasks: dict[str, TaskRow] = {}  # the locked tasks whose changes the ledger has yet to write
@@ -82,7 +77,6 @@ class Changes:
         return bool(self.sequence_ids)
 
     def note_end(self, task: TaskRow, *, leaves: bool) -> None:
-        """Records that a task has ended or was dismissed. Unless it `leaves`, it keeps its place."""
         if task.sequence_key is not None:
             self.sequence_ids.add(sequence_id(task.namespace_id, task.sequence_key))
             if leaves:
@@ -120,7 +114,6 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
 
 
 def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
-    """Makes `place` the head in the unwritten row. `head` is its task, or None if that could not be locked."""
     sequence.head_id = place.task_id
     sequence.head_position = place.position
     if is_still_running:
@@ -209,13 +202,12 @@ def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
 
 
 def halts(task: Task) -> bool:
-    """Whether this is a failed task that keeps its place until it is replayed or dismissed."""
     is_dead = task.state == TaskState.FAILED and task.dismissed_at is None
     return task.sequence_key is not None and is_dead and not task.sequence_continues
 
 
 def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) -> dict[str, SequenceRow]:
-    """Runs the statements in `after`, and then locks those of the sequences that exist, in the order of their IDs."""
+    """Runs the statements in `after`, and then locks the sequences in the order of their IDs."""
     select = (
         f"SELECT {', '.join(_COLUMNS)} FROM orbit_sequence{tx.dialect.force_primary_key()}"
         f" WHERE sequence_id IN ({placeholders(sequence_ids)}) ORDER BY sequence_id{tx.dialect.for_update()}"
@@ -231,6 +223,5 @@ def update_statement(tx: Tx, sequences: Collection[SequenceRow]) -> Query:
 
 
 def hand_over(tx: Tx, from_id: str, to_id: str, due_at: int | None = None) -> bool:
-    """Gives one task's place in a locked sequence to another. Returns False if it has none."""
     sql = "UPDATE orbit_sequence_place SET task_id = %s, due_at = %s WHERE task_id = %s"
     return tx.execute(sql, [to_id, due_at, from_id]) > 0

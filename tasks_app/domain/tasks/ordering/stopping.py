@@ -41,5 +41,4 @@ def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:
 
 
 def next_check_at(now_us: int, deadline_at: int | None) -> int:
-    """Returns the next `available_at` of a task that has to wait, which is always before its deadline."""
     return now_us + RECHECK_US if deadline_at is None else min(now_us + RECHECK_US, deadline_at - 1)

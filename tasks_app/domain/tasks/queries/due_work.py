@@ -49,11 +49,7 @@ def find(
     *,
     resource_keys: bool,
 ) -> Due:
-    """Returns the first kind of work that is due for a worker with these queues and (name, version) handlers.
-
-    `resource_keys` says whether the worker takes tasks that have one. A queue that does not exist counts as empty.
-    Raises PermissionDenied for a queue outside the scope.
-    """
+    """`handlers` are (name, version) pairs. A queue that does not exist counts as empty."""
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
     now_us = database_now_us()
@@ -64,7 +60,6 @@ def find(
     handler_refs = list(_unpaused_handlers(namespace, handlers).values_list("pk", flat=True))
     tasks = Task.objects.filter(queue_id__in=existing_queues)
 
-    # Tasks that the worker runs or could run.
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
     # The lane precedes the handler in the claim index. The filter lists every lane, so that the database can seek to
     # these handlers instead of reading the backlogs of others.
@@ -81,7 +76,6 @@ def find(
     if not resource_keys:
         postponed = postponed.filter(resource=None)
 
-    # Maintenance that may make tasks ready.
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
     sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
@@ -103,7 +97,6 @@ def find(
 
 
 def _parents_to_check(queue_ids: list[str]) -> QuerySet[Wait]:
-    """Returns the waits of the parents whose watched child has ended."""
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # The queue comes from a subquery, because a join could begin by reading every task of the queues.
     waits: QuerySet[Any] = Wait.objects.alias(
@@ -131,7 +124,6 @@ def _has_closed_key(now_us: int) -> Exists:
 
 
 def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
-    """Returns the tasks that are still SCHEDULED, although the time in their wait row has passed."""
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 

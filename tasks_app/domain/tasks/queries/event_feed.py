@@ -1,11 +1,8 @@
 """Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
 
-An event gets its position after it is committed. The next reader of the feed assigns it while locking the namespace's
-`EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
-is still read, however long its transaction was open (docs/internals/decisions/history.md).
-
-To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
-the last position assigned.
+To *sequence* an event is to give it a position, and the *head* is the last position given. The next reader of the feed
+does that after the event's commit, while locking the namespace's `EventHead`. So an event that commits late gets a
+later position, and is still read (docs/internals/decisions/history.md).
 
 A feed that nobody has read can have a long history of unsequenced events. So a reader that wants only new events gets a
 time, `since`, and sequences and reads only the events from then on. A `since` of 0 means all events.
@@ -28,7 +25,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import Event, EventHead
 
-SEQUENCE_BATCH: Final = 1000  # events that get their position in one transaction
+SEQUENCE_BATCH: Final = 1000
 ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
 _STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
 _BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
@@ -49,11 +46,10 @@ class Place(NamedTuple):
 
 class FeedPage(NamedTuple):
     events: Sequence[Event]
-    next_position: int  # where to continue, also at the end of the feed
+    next_position: int
 
 
 def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None) -> tuple[list[Event], str | None]:
-    """Returns up to `limit` events of a task, oldest first, and the event ID to continue after (None at the end)."""
     require_own(principal, task_id)
     events = list(Event.objects.filter(task_id=task_id, event_id__gt=after or "").order_by("event_id")[: limit + 1])
     next_after = events[limit - 1].event_id if len(events) > limit else None
@@ -128,12 +124,11 @@ def start_now(namespace_id: str) -> Place:
 
 
 def start_at(namespace_id: str, at_us: int) -> Place:
-    """Returns a place from which a reader gets the events from that time on, and all that commit from now on."""
     return rewound(start_now(namespace_id), Event.objects.all(), namespace_id, at_us)
 
 
 def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int) -> Place:
-    """Moves a place back to before the namespace's `entries` from that time on. Their IDs must begin with the time."""
+    """Moves a place back to before the `entries` from that time on. Their IDs must begin with the time."""
     later = using_index(entries.filter(pk__gte=ids.id_floor(at_us), created_at__gte=to_datetime(at_us)), PRIMARY)
     first = later.aggregate(first=Min("position", filter=Q(namespace_id=namespace_id)))["first"]
     position = place.position if first is None else min(place.position, int(first) - 1)
@@ -164,7 +159,6 @@ def head_position(namespace_id: str) -> int:
 
 
 def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
-    """Returns whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
     with reading() as tx:
         head = "SELECT position FROM orbit_event_head WHERE namespace_id = %s"
         if _must_read_backwards(tx, since):
@@ -178,8 +172,6 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
 
 
 def sequence(namespace_id: str, since: int = 0) -> int:
-    """Assigns positions to a batch of committed events from `since` on that have none. Returns how many."""
-    # No position comes after `_POSITION_MAX`, so this asks only for unsequenced events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
     # If the outcome of COMMIT is unknown, a full batch is reported. The caller then calls again, which is safe whether
@@ -229,11 +221,7 @@ def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> l
 
 
 def _must_read_backwards(tx: Tx, since: int) -> bool:
-    """Returns whether the unsequenced events from `since` on are best found by starting at the newest one.
-
-    Only PostgreSQL can seek to an ID among the unsequenced events. Reading forwards, the other databases would first
-    pass over the whole history.
-    """
+    """Only PostgreSQL can seek to an ID among unsequenced events. The others would first pass the whole history."""
     return bool(since) and not tx.dialect.seeks_among_nulls
 
 
@@ -252,7 +240,6 @@ def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] |
 
 
 def _unsequenced_start(namespace_id: str, since: int) -> int | None:
-    """Returns `since`, or the index's bookmark if that is later. None means to search from the beginning."""
     first_time = partial(_first_unsequenced_time, namespace_id, since)
     bookmark_us = start_time(("event_unsequenced", namespace_id, since), first_time) or 0
     return max(bookmark_us, since) or None

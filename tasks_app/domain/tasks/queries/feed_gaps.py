@@ -31,13 +31,13 @@ class DeletedEntry(NamedTuple):
 
 
 def record_deleted_events(event_ids: Collection[str]) -> None:
-    """Records these events as deleted. Call it in the transaction that deletes them, while they still exist."""
+    """Call this in the transaction that deletes the events, while they still exist."""
     rows = with_ids(Event, event_ids).values_list(*DeletedEntry._fields)
     record_deleted(FeedEntryKind.EVENT, map(DeletedEntry._make, rows))
 
 
 def record_deleted(kind: FeedEntryKind, entries: Iterable[DeletedEntry]) -> None:
-    """Raises each queue's highest deleted position and its newest times. Call it in a transaction."""
+    """Call this in a transaction."""
     by_queue: dict[tuple[str, str], list[DeletedEntry]] = defaultdict(list)
     for entry in entries:
         by_queue[entry.namespace_id, entry.queue_id].append(entry)

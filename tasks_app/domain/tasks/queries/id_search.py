@@ -23,10 +23,10 @@ _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an ID is rand
 
 
 class Order(NamedTuple):
-    keyword: str  # for ORDER BY
-    after: str  # the operator for the IDs that come after a given one
-    up_to: str  # the operator for the IDs up to and including a given one
-    last_digit: str  # the hex digit that comes last
+    keyword: str
+    after: str
+    up_to: str
+    last_digit: str
 
 
 NEWEST_FIRST: Final = Order("DESC", "<", ">=", "0")
@@ -43,13 +43,12 @@ def find_ids(
     limit: int,
     after: str | None,
 ) -> tuple[list[str], str | None]:
-    """Returns up to `limit` IDs that follow `after` in the order, and the ID to continue after, or None at the end."""
     if wanted.tag is None:
         scan = _scan_of_tasks(conditions)
     else:
         scan = _scan_of_tag(tx, principal.namespace_id, wanted.tag, wanted, conditions)
     search = _Search(tx, scan, order, masks_ids=principal.queue_scope is not None)
-    task_ids, timed_out_at = search.run(after, count=limit + 1)  # The extra ID shows whether there are more.
+    task_ids, timed_out_at = search.run(after, count=limit + 1)
     if len(task_ids) > limit:
         return task_ids[:limit], task_ids[limit - 1]
     return task_ids, timed_out_at
@@ -81,8 +80,8 @@ class _TagIndex:
 @dataclass(frozen=True, slots=True)
 class _Scan:
     index: _TaskIndex | _TagIndex
-    served_by_index: list[Query]  # the conditions that select the range to scan
-    checked_per_row: list[Query]  # the remaining conditions of the filter
+    served_by_index: list[Query]
+    checked_per_row: list[Query]
     alternative: IndexRange | None  # a range of another index, which is read instead if it has few tasks
 
 
@@ -92,7 +91,6 @@ def _scan_of_tasks(conditions: Conditions) -> _Scan:
 
 
 def _scan_of_tag(tx: Tx, namespace_id: str, tag: str, wanted: TaskFilter, conditions: Conditions) -> _Scan:
-    """Returns a scan of the tag's rows, which looks up the task of each row to check the filter."""
     states = [TaskState.FAILED] if wanted.dead else wanted.states
     index = _TagIndex(tags.seeks(namespace_id, tag, states, conditions.handler_refs))
     task_matches = tags.index_of(tx).task_matches(all_of(conditions.combined()))
@@ -147,7 +145,6 @@ class _Search:
         return [(f"{self.scan.index.id_column} {self.order.up_to} %s", [task_id])]
 
     def _end_of_chunk(self, unscanned: list[Query], chunk_rows: int) -> str | None:
-        """Returns the ID at which the next chunk ends, or None if it can be the whole rest of the scan."""
         if not self.scan.checked_per_row:  # Every row matches, so the query's LIMIT is enough of a bound.
             return None
         last_ids = self._ids(self.scan.index, unscanned, count=1, offset=chunk_rows - 1)

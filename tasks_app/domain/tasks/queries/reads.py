@@ -1,4 +1,4 @@
-"""Reads tasks by ID, without locks. `task_lists.py` finds them by a filter.
+"""Reads tasks by ID, without locks.
 
 A task is looked up by ID and namespace together, so another tenant's ID costs the same as one that was never issued.
 """
@@ -20,8 +20,6 @@ from tasks_app.states import TaskState
 
 @dataclass(slots=True)
 class TaskView:
-    """A task as it is shown. `payload`, `result` and `error` are JSON text."""
-
     task_id: str
     queue_id: str
     handler: str
@@ -45,7 +43,6 @@ class TaskView:
     tags: tuple[str, ...] = ()
     sequence_key: str | None = None
     sequence_continues: bool | None = None
-    # Fields that are empty for a new task:
     revision: int = 1
     attempts: int = 0
     losses: int = 0
@@ -58,7 +55,7 @@ class TaskView:
     error: str | None = None
     superseded_by: str | None = None
     erased_at: int | None = None
-    restored_at: int | None = None  # the recovery that has marked it
+    restored_at: int | None = None
     recovered_at: int | None = None  # when the database was last recovered after a restore
 
     @property
@@ -73,7 +70,6 @@ class TaskView:
         )
 
 
-# A field of `TaskView` is read from the task's column of the same name, unless it is listed here.
 _EXPRESSIONS: Final = {
     "handler": "h.handler",
     "handler_version": "h.handler_version",
@@ -104,7 +100,6 @@ def _view_of_row(row: Sequence[Any]) -> TaskView:
 
 
 def get(principal: Principal, task_id: str) -> TaskView:
-    """Returns a task. Raises NotFound, or PermissionDenied if the credential may not use its queue."""
     task = find(principal, task_id)
     if task is None:
         raise NotFound(NO_SUCH_TASK)
@@ -113,7 +108,7 @@ def get(principal: Principal, task_id: str) -> TaskView:
 
 
 def find(principal: Principal, task_id: str) -> TaskView | None:
-    """Returns the task, or None if it was pruned. The caller must have checked the right to see it."""
+    """The caller must have checked the right to see the task."""
     sql = f"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
         row = tx.row(sql, [task_id, principal.namespace_id])
@@ -136,6 +131,5 @@ def summaries(task_ids: Sequence[str], *, with_results: bool = False) -> list[Ta
 
 
 def children_sql(tx: Tx) -> str:
-    """Returns the FROM clause for reading children by parent, with the links as `c` and the children as `t`."""
     by_parent, by_id = tx.dialect.force_index("child_of_parent"), tx.dialect.force_primary_key()
     return f"orbit_child c{by_parent} JOIN orbit_task t{by_id} ON t.task_id = c.child_id"

@@ -12,11 +12,10 @@ from tasks_app.states import Lane
 
 class QueueHandlers(NamedTuple):
     queue_id: str
-    handlers: list[tuple[str, str]]  # name and version
+    handlers: list[tuple[str, str]]
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[QueueHandlers], str | None]:
-    """Returns up to `limit` queues in scope with their handlers, and the ID to continue after (None at the end)."""
     page_of_queues, continue_after = queues.page(principal, limit=limit, after=after)
     if not page_of_queues:
         return [], continue_after

@@ -1,7 +1,4 @@
-"""Explains why the ready tasks of a list do not start, with the same number of queries for any number of tasks.
-
-The rules are those of `wait_reasons.py`.
-"""
+"""Explains why the ready tasks of a list do not start, with the same number of queries for any number of tasks."""
 
 from collections.abc import Sequence
 
@@ -21,7 +18,7 @@ from tasks_app.states import LEASED, TaskState
 def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
     """Maps the ID of each READY task to what keeps it from starting.
 
-    A task that only waits for its turn is left out. A reason does not name the holders of a resource key.
+    A task that only waits for its turn is left out.
     """
     ready = [task for task in tasks if task.state == TaskState.READY]
     if not ready:

@@ -65,7 +65,6 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
 
 
 def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
-    """Returns for each task a list of itself and the tasks that are reached by following `column` repeatedly."""
     chain_by_task = {task_id: [task_id] for task_id in task_ids}
     growing = list(chain_by_task.values())
     while growing:
@@ -79,15 +78,11 @@ def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
 
 
 def _depth_first(task_ids: Sequence[str], children: Mapping[str, Sequence[str]]) -> list[str]:
-    """Returns the tasks and their descendants, each once, with children before their parents.
-
-    It is not recursive, because tasks that submit their successors form a family of any depth.
-    """
-    ordered: dict[str, None] = {}  # an ordered set
+    """This is not recursive, because tasks that submit their successors form a family of any depth."""
+    ordered: dict[str, None] = {}
     unvisited = dict(children)
     stack = list(reversed(task_ids))
     while stack:
-        # A task is on top twice: first its children are pushed, and after they are done it is added to the result.
         own_children = unvisited.pop(stack[-1], None)
         if own_children:
             stack += reversed(own_children)

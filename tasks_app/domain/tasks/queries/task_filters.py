@@ -16,8 +16,6 @@ from tasks_app.states import TaskState
 
 @dataclass(frozen=True, slots=True)
 class TaskFilter:
-    """Filters for a list of tasks. None or an empty value matches everything. Times are in microseconds."""
-
     queue_id: str | None = None
     states: Sequence[TaskState] = ()
     handler: str | None = None
@@ -25,7 +23,7 @@ class TaskFilter:
     resource_key: str | None = None
     created_from: int | None = None
     created_to: int | None = None
-    dead: bool | None = None  # whether it is a dead letter
+    dead: bool | None = None
     parent_task_id: str | None = None
     with_results: bool = False  # only with `parent_task_id`
     fairness_key: str | None = None
@@ -43,7 +41,7 @@ class Conditions:
     """A filter as SQL. A task matches if it is in `ordered_range` and meets `checked_per_task`.
 
     No index serves every filter in the order of task IDs. For a queue's READY tasks, for example, `ordered_range` is
-    the whole namespace, and `selective_range` has only those tasks, but in another order. `id_search.py` chooses one.
+    the whole namespace, and `selective_range` has only those tasks, but in another order.
     """
 
     ordered_range: IndexRange
@@ -51,10 +49,9 @@ class Conditions:
     selective_range: IndexRange | None = None
     # A search by tag needs these two separately, because the tag's index has the same columns.
     handler_refs: Sequence[int] = ()
-    id_bounds: list[tuple[str, str]] = field(default_factory=list)  # each an operator and a task ID
+    id_bounds: list[tuple[str, str]] = field(default_factory=list)
 
     def select_by(self, index: str, conditions: list[Query]) -> None:
-        """Adds conditions that `index` serves, and makes them the `selective_range` instead of any earlier ones."""
         self.selective_range = IndexRange(index, conditions)
         self.checked_per_task += conditions
 
@@ -109,7 +106,6 @@ def conditions_of(principal: Principal, wanted: TaskFilter) -> Conditions | None
 
 
 def _ordered_range(namespace_id: str, wanted: TaskFilter) -> IndexRange:
-    """Returns the namespace's tasks, or only its dead letters or UNKNOWN tasks, which have a small index."""
     in_namespace: Query = ("t.namespace_id = %s", [namespace_id])
     needing_attention: list[Query] = []
     if wanted.dead:
@@ -125,7 +121,6 @@ def _wants_only_unknown(wanted: TaskFilter) -> bool:
 
 
 def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> list[Query]:
-    """Returns the conditions for the index `task_in_state`, which is sorted by queue and then by state."""
     conditions: list[Query] = []
     if wanted.queue_id is not None:
         conditions.append(("t.queue_id = %s", [wanted.queue_id]))

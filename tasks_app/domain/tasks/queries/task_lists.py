@@ -23,9 +23,8 @@ def page(
 ) -> tuple[list[TaskView], str | None]:
     """Returns up to `limit` tasks without payloads, newest first, and the next value of `before`, or None at the end.
 
-    If a filter matches few of very many tasks, the page may be short or empty although it is not the last.
-    The tasks of a sequence come in the sequence's order instead, and `before` is then a position in it.
-    Raises NotFound or PermissionDenied for the queue of the filter.
+    If a filter matches few of very many tasks, the page may be short or empty although it is not the last. The tasks of
+    a sequence come in the sequence's order instead, and `before` is then a position in it.
     """
     conditions = _authorized_conditions(principal, wanted)
     if conditions is None:
@@ -36,7 +35,7 @@ def page(
             task_ids, cursor = _page_of_sequence(tx, sequence, wanted, conditions, limit=limit, after=before)
         elif wanted.parent_task_id is not None:
             task_ids, cursor = _page_of_children(tx, principal, wanted, conditions, limit=limit, before=before)
-        else:  # With the newest first, the IDs before `before` come after it in the list.
+        else:
             task_ids, cursor = find_ids(tx, principal, wanted, conditions, NEWEST_FIRST, limit=limit, after=before)
     return summaries(task_ids, with_results=wanted.with_results), cursor
 
@@ -53,14 +52,14 @@ def matching_ids(
         return [], None
     conditions.checked_per_task += also
     with reading() as tx:
-        if wanted.parent_task_id is not None:  # Children come newest first, so the next ones have lower IDs.
+        if wanted.parent_task_id is not None:
             return _page_of_children(tx, principal, wanted, conditions, limit=limit, before=after)
         return find_ids(tx, principal, wanted, conditions, OLDEST_FIRST, limit=limit, after=after)
 
 
 def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditions | None:
     if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)  # This raises NotFound or PermissionDenied.
+        queues.get(principal, wanted.queue_id)
     return conditions_of(principal, wanted)
 
 

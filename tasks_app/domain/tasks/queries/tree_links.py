@@ -14,8 +14,6 @@ from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
 
 
 class Ancestor(NamedTuple):
-    """The nearest existing task above another one."""
-
     task_id: str
     is_parent: bool
     has_ended: bool

@@ -1,7 +1,5 @@
 """Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
 
-The checks get their inputs as arguments, so that `ready_reasons.py` can use them for lists.
-
 The rows are read separately and without locks, so the result may be out of date. Use it only for display.
 """
 
@@ -26,8 +24,8 @@ from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Application, Attempt, Child, HandlerPause, Queue, Task, TaskSequence, Wait
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
 
-AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
-HOLDERS_MAX: Final = 10  # task IDs that one reason lists
+AHEAD_MAX: Final = 1000
+HOLDERS_MAX: Final = 10
 _HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_continues")
 
 
@@ -50,14 +48,14 @@ class Reason(Enum):
     APPLICATION_LIMIT = "APPLICATION_LIMIT"  # Each LIMIT is one on the number of running tasks.
     QUEUE_LIMIT = "QUEUE_LIMIT"
     RESOURCE_KEY = "RESOURCE_KEY"
-    START_RATE = "START_RATE"  # of the application or the queue
+    START_RATE = "START_RATE"
     NO_FREE_WORKER = "NO_FREE_WORKER"
     BEHIND_OTHERS = "BEHIND_OTHERS"
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """A reason and its details. Keys of `detail` that end in `_at` are times in microseconds."""
+    """Keys of `detail` that end in `_at` are times in microseconds."""
 
     reason: Reason
     detail: Mapping[str, Any]
@@ -65,13 +63,11 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A connected worker session that takes offers."""
-
     session_id: str
     queue_ids: frozenset[str]
     handlers: frozenset[tuple[str, str]]
     resource_keys: bool  # whether it takes tasks with a resource key
-    capacity: int  # its number of slots
+    capacity: int
     normal_reserved_slots: int = 0  # the slots that urgent tasks, those with a priority above 0, must not use
     steps: bool = False  # whether it can resume a task that has recorded steps
 
@@ -81,25 +77,23 @@ class ClaimConditions:
     """What decides whether a due task can be claimed, besides its row and the rows that it refers to."""
 
     now_us: int
-    pause: HandlerPause | None  # of its handler
-    key_gate: KeyGate | None  # of its fairness key
+    pause: HandlerPause | None
+    key_gate: KeyGate | None
     workers: Sequence[Worker] | None  # those that can run it; None if no lookup of workers is registered
 
 
 UsedSlots = Mapping[str | None, tuple[int, int]]  # session ID -> (its leased tasks, the urgent ones among them)
 
-# Returns the connected workers of the given namespaces; set by `workers_app`. Without it no reason mentions workers.
+# `workers_app` sets this. Without it, no reason mentions workers.
 _workers_of: Callable[..., Sequence[Worker]] | None = None
 
 
 def register_worker_lookup(lookup: Callable[..., Sequence[Worker]]) -> None:
-    """Registers the function that returns the workers of the given namespaces, on all servers."""
     global _workers_of
     _workers_of = lookup
 
 
 def connected_workers(*namespace_ids: str) -> Sequence[Worker] | None:
-    """Returns the connected workers of the namespaces, or None if no lookup of workers is registered."""
     return None if _workers_of is None else _workers_of(*namespace_ids)
 
 
@@ -113,7 +107,7 @@ def has_worker(namespace_id: str, queue_id: str) -> bool:
 
 
 def explain(task_id: str) -> Waiting | None:
-    """Returns why the task is waiting, or None if it is not. The caller must have checked permissions."""
+    """Returns None if the task is not waiting. The caller must have checked permissions."""
     related = ("handler", "queue", "namespace", "application", "resource", "wait")
     waiting_tasks = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
     task = waiting_tasks.select_related(*related).defer("payload", "error").first()
@@ -161,14 +155,13 @@ def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
     if by_key is not None and by_key.reason is Reason.KEY_HELD:
         return by_key
 
-    lacks_worker = workers is not None and len(workers) == 0  # With None, nothing is known about workers.
+    lacks_worker = workers is not None and len(workers) == 0
     if lacks_worker:
         return Waiting(Reason.NO_COMPATIBLE_WORKER, _needs_of(task))
     return by_key or _by_limits(task, now_us)
 
 
 def by_time(task: Task, now_us: int) -> Waiting | None:
-    """Returns the reason of a task that is not due yet, or that a worker has yielded for a while."""
     now = to_datetime(now_us)
     if task.available_at > now:
         # A retry or a snooze, in the lane BACK_OFF, has a reason of its own, so its wait row is ignored.
@@ -223,7 +216,6 @@ def _behind_others(task: Task) -> Waiting:
 
 
 def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
-    """Returns a reason that names the sequence's head, or None if the sequence has ended in the meantime."""
     sequence = TaskSequence.objects.filter(pk=sequences.sequence_id(namespace_id, key))
     head = Task.objects.filter(pk=Subquery(sequence.values("head_id")[:1])).only(*_HEAD_COLUMNS).first()
     if head is None:
@@ -246,7 +238,7 @@ def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
     signals = json.loads(wait.signals)
     if signals:
         detail["signals"] = signals
-    if wait.child_id is not None:  # The task waits for its children.
+    if wait.child_id is not None:
         children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
         unfinished_children = Task.objects.filter(task_id__in=children, finished_at=None)
         detail["children_left"] = unfinished_children.count()
@@ -333,7 +325,6 @@ def _has_recorded_steps(task: Task) -> bool:
 
 
 def used_slots(workers: Collection[Worker]) -> UsedSlots:
-    """Counts the reserved and running tasks of these workers' queues. Without workers, it makes no query."""
     queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
     leased = using_index(Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)), "task_to_claim")
     counts = leased.values_list("session_id").annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
@@ -341,7 +332,6 @@ def used_slots(workers: Collection[Worker]) -> UsedSlots:
 
 
 def by_slots(task: Task, workers: Sequence[Worker] | None, used: UsedSlots) -> Waiting | None:
-    """Returns a reason if the task has compatible workers, but none of them has a free slot for it."""
     if not workers:
         return None
     for worker in workers:
@@ -374,9 +364,8 @@ def _ahead(tx: Tx, task: Task) -> int:
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
     total = 0
     paused = paused_handlers.in_queue(tx, task.queue_id)
-    for lane in (Lane.OPEN, Lane.KEYED):  # Claims read these two: tasks without and with a resource key.
+    for lane in (Lane.OPEN, Lane.KEYED):
         prefix = [task.queue_id, TaskState.READY.value, *key_params, lane.value]
-        # The loop steps from each handler with READY tasks to the next. Handlers' integer IDs are above 0.
         handler_ref = 0
         while total <= AHEAD_MAX:
             row = tx.row(

@@ -1,4 +1,4 @@
-"""Opens, delays and closes the inquiry of a locked task. `unknown/inquiries/` asks the workers."""
+"""Opens, delays and closes the inquiry of a locked task."""
 
 from collections.abc import Collection
 from functools import cached_property
@@ -95,7 +95,6 @@ def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
 
 
 def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
-    """Opens an inquiry about a task that becomes UNKNOWN, if its attempt or its open step asked for one."""
     if declared.reconcile_after_ms is not None:
         open_inquiry(tx, row, InquiryKind.TASK, after_ms=declared.reconcile_after_ms)
     elif row.steps == Steps.OPEN:
@@ -121,7 +120,6 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
 
 
 def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
-    """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
     # The task's count of `losses` cannot replace this query: a wait resets it, and an orderly stop does not add to it.
     ended_attempts = row.attempts - 1 if row.state is TaskState.RUNNING else row.attempts
     if not (is_being_lost or ended_attempts):
@@ -133,14 +131,12 @@ def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
 
 
 def is_being_canceled(row: TaskRow) -> bool:
-    """Whether the task is UNKNOWN only until a worker confirms that it can be canceled."""
     if row.state is not TaskState.UNKNOWN:
         return False
     return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()
 
 
 def is_commit_in_question(row: TaskRow) -> bool:
-    """Whether the task is UNKNOWN, and workers are asked whether its atomic work has committed."""
     if row.state is not TaskState.UNKNOWN:
         return False
     return Inquiry.objects.filter(pk=row.task_id, kind=InquiryKind.ATOMIC, due_at__isnull=False).exists()
@@ -163,5 +159,4 @@ def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bo
 
 
 def close_statement(task_id: str) -> Query:
-    """Builds the statement that closes a task's inquiry. After it, no worker is asked and no answer counts."""
     return "UPDATE orbit_inquiry SET due_at = NULL, asked_at = NULL WHERE task_id = %s", [task_id]

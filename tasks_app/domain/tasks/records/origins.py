@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 
 def origin_of(task_id: str, stored: str | None) -> str:
-    """Returns the origin of an existing task. One that was stored without an origin is identified by its id."""
     return stored or f"{task_id}:0"
 
 

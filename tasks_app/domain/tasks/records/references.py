@@ -24,7 +24,7 @@ def newest_task_query(namespace_id: str, reference: str | None) -> Query:
 
 
 def resolve(namespace_id: str, reference: str) -> str | None:
-    """Returns the ID of the namespace's task with this reference, or None. The caller must check the queue scope."""
+    """The caller must check the queue scope."""
     with reading() as tx:
         task_id: str | None = tx.rows(*newest_task_query(namespace_id, reference))[0][0]
     return task_id

@@ -60,30 +60,28 @@ class TaskRow:
     yieldable: bool
     replayed_as: str | None
     created_at: int
-    steps: int  # a value of `Steps`
+    steps: int
     parent_task_id: str | None
     fairness_key: str | None
     replayed_from: str | None
     origin: str | None
     is_sensitive: bool | None
     retry_on_request: bool | None  # The retry mode ON_REQUEST is stored as NEVER with this flag.
-    tags: str | None = None  # encoded as one text
+    tags: str | None = None
     sequence_key: str | None = None
-    sequence_continues: bool | None = None  # whether its sequence continues if it fails
+    sequence_continues: bool | None = None
     first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
     unique_key: str | None = None
     is_debounced: bool | None = None
     follows_id: str | None = None  # the started task with its debounce key that must end before it starts
-    restored_at: int | None = None  # the recovery that has marked it (`rules/restores.py`)
+    restored_at: int | None = None
 
     @property
     def may_have_run(self) -> bool:
-        """Whether it may have had attempts, steps and children whose record a restore has erased."""
         return self.restored_at is not None
 
     @property
     def has_exclusive_key(self) -> bool:
-        """Whether it has a key that forbids other tasks to run beside it."""
         return self.resource_ref is not None or self.unique_key is not None or bool(self.is_debounced)
 
     @property
@@ -125,11 +123,9 @@ class TaskRow:
         return self.lease_until is not None and self.lease_until > now_us
 
     def yield_has_ended(self, now_us: int) -> bool:
-        """Whether the task was hidden from claims, by a yield or for another reason, and that time is over."""
         return self.lane == Lane.YIELDED and self.visible_at is not None and self.visible_at <= now_us
 
     def is_held_by(self, ref: AttemptRef, state: TaskState) -> bool:
-        """Whether the task is in `state` under exactly this attempt and fencing token."""
         if self.state is not state or self.namespace_id != ref.namespace_id:
             return False
         return self.attempt_id == ref.attempt_id and self.fencing_token == ref.fencing_token
@@ -194,7 +190,6 @@ class LockedTasks:
             self.busy = _existing(tx, not_locked)
 
     def running(self, ref: AttemptRef) -> TaskRow | None:
-        """Returns the task, if it runs under this attempt with a lease that has not expired."""
         row = self.rows.get(ref.task_id)
         is_running = row is not None and row.is_held_by(ref, TaskState.RUNNING) and row.has_lease(self._tx.now_us)
         return row if is_running else None
@@ -212,7 +207,6 @@ def _existing(tx: Tx, task_ids: Sequence[str]) -> set[str]:
 
 
 def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
-    """Returns the session's unexpired attempts in those queues, oldest reservation first."""
     index = tx.dialect.force_index("task_to_claim")
     # Each state has its own SELECT, because with `state IN`, old statistics can make MariaDB read the whole queue.
     in_state = (
@@ -222,16 +216,14 @@ def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[
     params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
     rows = tx.rows(tx.dialect.union_all([in_state, in_state]), params)
     granted = [task for task in map(from_columns, rows) if task.granted_until > tx.now_us]
-    return tuple(sorted(granted, key=attrgetter("attempt_id")))  # IDs begin with their time of creation.
+    return tuple(sorted(granted, key=attrgetter("attempt_id")))
 
 
 def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:
-    """Locks a task of the principal's namespace. Raises NotFound; PermissionDenied if its queue is out of scope."""
     return require_visible(principal, lock(tx, [task_id]).get(task_id))
 
 
 def require_visible(principal: Principal, row: TaskRow | None) -> TaskRow:
-    """Returns the row if the principal may see it. Raises the errors of `lock_own`."""
     if row is None or row.namespace_id != principal.namespace_id:
         raise NotFound(NO_SUCH_TASK)
     principal.require_queue(row.queue_id)
@@ -239,7 +231,6 @@ def require_visible(principal: Principal, row: TaskRow | None) -> TaskRow:
 
 
 def require_own(principal: Principal, task_id: str) -> None:
-    """Makes the checks of `lock_own` without the lock, for reading a task's events, steps or logs."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     principal.require_queue(first_or_not_found(own.values_list("queue_id", flat=True), NO_SUCH_TASK))
 

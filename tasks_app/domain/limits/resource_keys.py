@@ -6,7 +6,7 @@ only from certain queues and handlers, so that many are opened in each *group* w
 
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be opened is
-skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
+skipped, the key gets a `recheck_at`, and a sweep calls `recheck`. The column `held` counts the permits in use.
 """
 
 from collections import defaultdict

@@ -1,6 +1,5 @@
 """Tenants: applications, namespaces, queues and credentials.
 
 A *principal* is what a caller may do: its actions, and its *scope*, the queues that it may use. A *derived* credential
-has a token that a Django project computes from its secret key. A *start budget* is the token bucket of a start rate,
-and a *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
+has a token that a Django project computes from its secret key.
 """

@@ -34,7 +34,6 @@ def find_namespace(application: str, namespace: str) -> Namespace:
 
 
 def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dict[str, str]:
-    """Returns the IDs of the named queues by name, or of all queues if `names` is None. Raises NotFound."""
     queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
     found = dict(queues.order_by("queue_id").values_list("name", "queue_id"))
     if names is None:
@@ -77,14 +76,13 @@ def ensure_namespace(tx: Tx, application_id: str, name: str, settings: Namespace
     Namespace.objects.create(
         namespace_id=namespace_id, application_id=application_id, name=name, created_at=created_at, **asdict(settings)
     )
-    EventHead.objects.create(namespace_id=namespace_id, position=0)  # The namespace's event feed begins empty.
+    EventHead.objects.create(namespace_id=namespace_id, position=0)
     data = {"name": name, "policy": settings.policy.value}
     audit.write(tx, actor, "namespace.create", "namespace", namespace_id, namespace_id=namespace_id, data=data)
     return namespace_id
 
 
 def require_default_priority(policy: Policy, priority: int | None) -> None:
-    """Raises InvalidArgument unless the policy allows this default for tasks without a priority. AGED allows only 0."""
     if policy is Policy.AGED and priority:
         raise InvalidArgument.field("default_priority", "must be 0 in an AGED namespace", minimum=0, maximum=0)
     require_range("default_priority", priority, *priority_range(policy))
@@ -130,7 +128,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
     Tasks that a higher `resource_limit` admits are released before this returns. Raises NotFound, InvalidArgument.
     """
     if "resource_limit" in changes:
-        require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)  # refuses None
+        require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)
     require_range("weekly_limit", changes.get("weekly_limit"), 0, limits.QUOTA_MAX)
     require_range("max_plans", changes.get("max_plans"), 0, limits.NAMESPACE_PLANS_MAX)
     if set(changes) - set(NAMESPACE_LIMITS) or not changes:
@@ -157,7 +155,6 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
 
 
 def limit_text(value: Any) -> str:
-    """A limit or setting as it is written on the command line."""
     if value is None:
         return "none"
     if isinstance(value, tuple):

@@ -26,14 +26,11 @@ from tasks_app.models import Application, Namespace
 from tasks_app.states import Policy
 
 _TRIES_MAX: Final = 5
-# The unique constraints that a concurrent process can make a transaction violate.
 _NAME_CONSTRAINTS: Final = ("application_name_unique", "namespace_name_unique", "queue_name_unique", "username")
 
 
 @dataclass(frozen=True, slots=True)
 class Superuser:
-    """A user of the admin site who may do everything there."""
-
     name: str
     password: str = field(repr=False)
 
@@ -43,9 +40,9 @@ class BootstrapRequest:
     """What to create. An omitted quota or setting is the default for a new row, and any value for an existing one."""
 
     application: str
-    application_quotas: Mapping[str, Any]  # as `set_application_quotas` takes them
+    application_quotas: Mapping[str, Any]
     namespace: str
-    namespace_settings: Mapping[str, Any]  # fields of `NamespaceSettings`
+    namespace_settings: Mapping[str, Any]
     queues: Sequence[str]
     actions: Sequence[str]
     queue_scope: Sequence[str] | None  # None: every queue
@@ -54,10 +51,7 @@ class BootstrapRequest:
 
 
 def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
-    """Creates what is missing and issues one credential, in one transaction. Returns the credentials file's data.
-
-    Raises FailedPrecondition for values that differ, InvalidArgument, or NotFound for an unknown queue of the scope.
-    """
+    """Creates what is missing and issues one credential, in one transaction. Returns the credentials file's data."""
 
     def run(tx: Tx) -> dict[str, Any]:
         application_id, is_new = applications.ensure_application(tx, request.application, actor=actor)
@@ -89,10 +83,9 @@ def run_creating[T](run: Callable[[Tx], T]) -> T:
         try:
             return run_transaction(run)
         except IntegrityError as error:
-            # Another process inserted the same name between our read and our insert: the next try finds its row.
             if not violated(error, *_NAME_CONSTRAINTS):
                 raise
-    return run_transaction(run)  # The last try raises any error.
+    return run_transaction(run)
 
 
 def _ensure_namespace(tx: Tx, request: BootstrapRequest, application_id: str, actor: Actor) -> Namespace:

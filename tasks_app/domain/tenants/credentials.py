@@ -41,7 +41,7 @@ from tasks_app.states import Action, Policy
 TOKEN_MARK = "orbit_"  # noqa: S105 - how every token begins
 TOKEN_BYTES = 32
 TOKEN_PREFIX_LENGTH = 12  # this much of a token is stored in plain text
-DERIVED_NAME: Final = "manage.py orbit"  # the name of every derived credential
+DERIVED_NAME: Final = "manage.py orbit"
 _USE_RECORDED_EVERY_US = 60 * US_PER_SECOND
 
 
@@ -60,7 +60,6 @@ class Principal:
 
     @property
     def actor(self) -> Actor:
-        """The default actor of audit entries."""
         return Actor(ActorKind.CREDENTIAL, self.credential_id)
 
     def may(self, action: Action) -> bool:
@@ -99,8 +98,6 @@ _PRINCIPAL = _PRINCIPALS + " WHERE {which} = %s"
 
 
 class _PrincipalRow(NamedTuple):
-    """The columns of `_PRINCIPAL` and `_OPERATOR`."""
-
     credential_id: str
     namespace_id: str
     application_id: str
@@ -115,10 +112,7 @@ class _PrincipalRow(NamedTuple):
 
 
 def authenticate(token: str) -> Principal:
-    """The principal of a bearer token. Raises Unauthenticated for one that is unknown, expired or revoked.
-
-    The token is looked up by its digest, so an attacker who can time the look-up learns about digests, not tokens.
-    """
+    """Looks the token up by its digest, so that timing the lookup reveals nothing about tokens."""
     with reading() as tx:
         rows = tx.rows(*_token_query(tx, token))
         principal = principal_of(tx, rows)
@@ -129,7 +123,6 @@ def authenticate(token: str) -> Principal:
 
 
 def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
-    """Returns the current principals of those of the credentials that are still valid, by ID."""
     listed = placeholders(credential_ids)
     principals: dict[str, Principal] = {}
     with reading() as tx:
@@ -166,7 +159,7 @@ def owner_of(token: str) -> TokenOwner | None:
     return TokenOwner._make(owners[0])
 
 
-_record_again_at = 0.0  # in monotonic seconds: after an error, `_record_use` does nothing until then
+_record_again_at = 0.0
 
 
 def _record_use(credential_id: str, now_us: int) -> None:
@@ -184,8 +177,7 @@ def _record_use(credential_id: str, now_us: int) -> None:
         telemetry.credential_use_not_recorded(error)
 
 
-NO_CREDENTIAL: Final = ""  # the `credential_id` of an operator principal
-# Selects a made-up `_PrincipalRow` for an operator: it has all queues, and no expiry, revocation or last use.
+NO_CREDENTIAL: Final = ""
 _OPERATOR = (
     "SELECT %s, n.namespace_id, n.application_id, n.policy, n.default_priority, %s, 1, NULL, NULL, NULL, {now}"
     " FROM orbit_namespace n WHERE n.namespace_id = %s"
@@ -205,26 +197,22 @@ def operator_of(namespace_id: str) -> Principal:
 
 
 def current_query(tx: Tx, principal: Principal) -> Query:
-    """Returns the query that reads the principal again, which may be an operator. Pass its rows to `principal_of`."""
     if principal.credential_id == NO_CREDENTIAL:
         return _operator_query(tx, principal.namespace_id)
     return principal_query(tx, principal.credential_id)
 
 
 def authorize(tx: Tx, principal: Principal, action: Action) -> Principal:
-    """Reads the principal again, checks the action, and returns it. Raises Unauthenticated and PermissionDenied."""
     principal = principal_of(tx, tx.rows(*current_query(tx, principal)))
     principal.require(action)
     return principal
 
 
 def reload_principal(tx: Tx, credential_id: str) -> Principal:
-    """Reads a credential's current principal. Raises Unauthenticated if the credential is no longer valid."""
     return principal_of(tx, tx.rows(*principal_query(tx, credential_id)))
 
 
 def principal_query(tx: Tx, credential_id: str) -> Query:
-    """Returns the query of `reload_principal`, to be sent along with others. Pass its rows to `principal_of`."""
     return _PRINCIPAL.format(now=tx.now_sql, which="c.credential_id"), [credential_id]
 
 
@@ -237,10 +225,9 @@ def _operator_query(tx: Tx, namespace_id: str) -> Query:
 
 
 def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[str] | None = None) -> Principal:
-    """The principal that the rows of `principal_query` describe. Raises Unauthenticated.
+    """Reads the rows of `principal_query` or `current_query`, and sets `tx.now_us`. Raises Unauthenticated.
 
-    `queue_ids` is the credential's scope, if the caller has already read it. The row includes the database's clock,
-    which saves `tx.now_us` a query of its own.
+    `queue_ids` is the credential's scope, if the caller has already read it.
     """
     if not rows:
         raise Unauthenticated()
@@ -337,7 +324,7 @@ def _end_after(tx: Tx, seconds: int) -> int:
 
 
 def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str | None = None) -> bool:
-    """Revokes the credential. Returns False if it had been revoked before. Raises NotFound."""
+    """Returns False if the credential had been revoked before. Raises NotFound."""
     rows = Credential.objects.filter(credential_id=credential_id)
     credential = first_or_not_found(rows.select_for_update(), "no such credential")
     if credential.revoked_at is not None:
@@ -351,7 +338,6 @@ def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str |
 
 
 def derived_credentials(namespace_id: str) -> QuerySet[Credential]:
-    """The credentials whose tokens a Django project derives from its secret keys."""
     named = Credential.objects.filter(namespace_id=namespace_id, name=DERIVED_NAME)
     # A stored derived credential may have been rotated. Its successor has the same name, but a random token.
     successors = named.exclude(rotated_to=None).values("rotated_to")
@@ -363,8 +349,6 @@ def is_derived(credential: Credential) -> bool:
 
 
 class Expiry(Enum):
-    """When the successor of a rotated credential expires, if no time is given."""
-
     KEPT = "as the old one would have"
     NEVER = "never"
 
@@ -375,9 +359,6 @@ def rotate_credential(
     """Issues a new credential with the same permissions. The old one expires after `overlap_seconds`.
 
     By default the new credential keeps the original expiry time, so a rotation does not extend access.
-
-    Raises NotFound, FailedPrecondition for a derived credential, and InvalidArgument if the new credential would
-    already have expired.
     """
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")
@@ -438,7 +419,6 @@ def issue_for_file(
     *,
     actor: Actor,
 ) -> dict[str, Any]:
-    """Issues a credential for the named queues (None: all) and returns its `file_members`. Raises NotFound."""
     scope = queues_by_name(namespace.namespace_id, queue_names)
     issued = issue_credential(
         tx,
@@ -452,7 +432,6 @@ def issue_for_file(
 
 
 def scope_of(credential_id: str) -> tuple[Namespace, Mapping[str, str]]:
-    """The namespace of a credential, and the queues (name -> id) in its scope. Raises NotFound."""
     rows = Credential.objects.select_related("namespace").filter(credential_id=credential_id)
     credential = first_or_not_found(rows, f"no such credential: {credential_id}")
     scope = credential.queue_scope.filter(queue__deleted_at=None)

@@ -14,7 +14,6 @@ from tasks_app.runtime.hints import Hint, HintKind, publish
 
 
 def pause(principal: Principal, name: str, *, reason: str, actor: Actor) -> None:
-    """Keeps the tasks of every version from starting. Idempotent. Raises InvalidArgument and NotFound."""
     require_length("reason", reason, 1, REASON_LENGTH_MAX)
     handler = _first_version(principal, name)
 
@@ -30,10 +29,7 @@ def pause(principal: Principal, name: str, *, reason: str, actor: Actor) -> None
 
 
 def resume(principal: Principal, name: str, *, actor: Actor) -> None:
-    """Lets the handler's tasks start again. Idempotent. Raises NotFound.
-
-    The hint wakes only this server's claims. Other servers find the tasks when they next scan for work.
-    """
+    """Wakes only this server's claims. Other servers find the tasks when they next scan for work."""
     handler = _first_version(principal, name)
 
     def run(tx: Tx) -> None:

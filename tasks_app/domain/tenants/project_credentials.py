@@ -35,7 +35,7 @@ from tasks_app.states import Action, Policy
 ACTIONS: Final = tuple(
     action for action in Action.values if action.startswith(("tasks:", "queues:", "plans:", "workers:"))
 )
-OVERLAP_SECONDS: Final = 3_600  # how long the processes of the previous deploy can still use a key that was removed
+OVERLAP_SECONDS: Final = 3_600
 RENEWAL_SECONDS: Final = 300
 
 
@@ -48,9 +48,7 @@ def set_up_project(
     actor: Actor,
     outbox: ProjectOutbox | None = None,
 ) -> None:
-    """Creates the application, the namespace and the credentials if they are missing.
-
-    `tokens[0]` is the token of the current secret key, and the rest are the tokens of the fallback keys.
+    """`tokens[0]` is the token of the current secret key, and the rest are those of the fallback keys.
 
     Raises FailedPrecondition if the namespace has another policy or outbox, or if the current key's credential was
     revoked or rotated.
@@ -75,7 +73,6 @@ def set_up_project(
 def objections_to_project(
     application: str, namespace: str, policy: str, tokens: Sequence[str], outbox: ProjectOutbox | None
 ) -> list[str]:
-    """Every reason for which `set_up_project` would refuse. Changes nothing."""
     objections = []
     if outbox is not None and (objection := objection_to_outbox(application, namespace, outbox, tokens)):
         objections.append(objection)

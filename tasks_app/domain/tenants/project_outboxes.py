@@ -25,7 +25,6 @@ class ProjectOutbox:
 
 
 def objection_to_outbox(application: str, namespace: str, outbox: ProjectOutbox, tokens: Sequence[str] = ()) -> str:
-    """What to say if the namespace belongs to another outbox, or else an empty string."""
     row = Namespace.objects.filter(application__name=application, name=namespace).first()
     if row is not None and _belongs_to_another(row, outbox, tokens):
         return (
@@ -45,7 +44,6 @@ def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[
         return outbox.is_new and bool(known) and known.isdisjoint(map(token_digest, tokens))
     if row.outbox == RELEASED:
         return False
-    # `is_copy_of` is true if the fingerprints disagree, which means that they are of different databases.
     return Fingerprint.from_json(outbox.fingerprint).is_copy_of(Fingerprint.from_json(row.outbox))
 
 

@@ -1,4 +1,4 @@
-"""Lifts the hold of a queue or a fairness key at an operator's request. `limits/holds.py` sets holds."""
+"""Lifts the hold of a queue or a fairness key at an operator's request."""
 
 from tasks_app import limits
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
@@ -16,10 +16,7 @@ from tasks_app.states import Action
 
 
 def lift(principal: Principal, queue_id: str, key: str | None = None, *, actor: Actor) -> Queue:
-    """Ends the hold of `key`, or else the queue's own, if there is one. Snoozed tasks keep their times.
-
-    Raises InvalidArgument, NotFound and PermissionDenied.
-    """
+    """Ends the hold of `key`, or else the queue's own, if there is one. Snoozed tasks keep their times."""
     if key is not None and (fault := printable_fault(key, length_max=limits.NAME_LENGTH_MAX)):
         raise InvalidArgument.field("key", fault)
 

@@ -47,21 +47,18 @@ def amend(
     actor: Actor,
     reason: str | None = None,
 ) -> None:
-    """Sets the given fields of `KeySettings`, also for tasks that are already queued. Idempotent.
-
-    Raises InvalidArgument, NotFound, PermissionDenied, and FailedPrecondition at the limit of keys with exceptions.
-    """
+    """Sets the given fields of `KeySettings`, also for tasks that are already queued. Idempotent."""
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
     if error := error_of(value_faults(QueueKeyRequest.of({"key": key, **changes}))):
         raise error
 
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.QUEUES_MANAGE)
-        queues.get(caller, queue_id)  # only to check that the queue exists and is in scope
+        queues.get(caller, queue_id)
         # Claims wait for the queue's lock, so count before taking it. Concurrent calls may pass the limit together.
         exceptions = FairnessKey.objects.filter(queue_id=queue_id, expires_at=None)
         count = exceptions.count()
-        queues.get(caller, queue_id, lock=True)  # only for the lock
+        queues.get(caller, queue_id, lock=True)
         row = exceptions.filter(fairness_key=key).first()
         before = KeySettings() if row is None else KeySettings(row.weight, row.max_running, row.start_rate, row.paused)
         after = before._replace(**changes)

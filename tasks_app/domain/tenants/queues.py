@@ -1,4 +1,4 @@
-"""Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`.
+"""Creates, changes, pauses, resumes and reads queues.
 
 A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the same name revives that row.
 """
@@ -59,7 +59,6 @@ class Settings(Message):
         )
 
     def changes(self, *, without: str) -> dict[str, Any]:
-        """Returns the given settings by name, except the member `without`. A start rate is (starts, per_ms)."""
         given = {name: value for name, value in asdict(self).items() if value is not UNSET and name != without}
         return {name: astuple(value) if isinstance(value, StartRate) else value for name, value in given.items()}
 
@@ -86,12 +85,10 @@ QUEUE_SETTINGS: Final = QueueOptions.__struct_fields__
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """What a queue is created with; `QUEUE_SETTINGS` of these may be changed later."""
-
     name: str
     max_unfinished: int | None = None
     max_running: int | None = None
-    start_rate: tuple[int, int] | None = None  # (starts, per_ms)
+    start_rate: tuple[int, int] | None = None
     weight: int = 1
     default_priority: int | None = None
     retry_priority: str = RetryPriority.KEEP
@@ -102,8 +99,8 @@ class QueueSettings:
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
     """Creates a queue in the credential's namespace. If a deleted queue had the name, the queue gets its ID again.
 
-    Raises InvalidArgument, AlreadyExists (with the `queue_id` that has the name), and FailedPrecondition at the limit
-    of queues. A credential that is confined to a list of queues gets PermissionDenied: it could not see the new one.
+    AlreadyExists has the `queue_id` that has the name. A credential that is confined to a list of queues gets
+    PermissionDenied, because it could not see the new one.
     """
 
     def run(tx: Tx) -> Queue:
@@ -154,10 +151,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
 
 
 def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, revision: int, actor: Actor) -> Queue:
-    """Sets the given `QUEUE_SETTINGS`. None removes a limit. Admitted tasks are not affected.
-
-    Raises InvalidArgument, NotFound, PermissionDenied, and RevisionConflict if the queue has changed since `revision`.
-    """
+    """Sets the given `QUEUE_SETTINGS`. None removes a limit. Admitted tasks are not affected."""
     _check(QueueOptions.of(changes), principal.policy)
 
     def run(tx: Tx) -> Queue:
@@ -181,7 +175,6 @@ def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Act
 
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
-        # A queue that is paused already gets at most a new reason. Without changes, `_write` does nothing.
         changes: dict[str, Any] = {} if queue.paused else {"paused": True, "pause_reason": None}
         if reason is not None and reason != queue.pause_reason:
             changes["pause_reason"] = reason
@@ -191,8 +184,6 @@ def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Act
 
 
 def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
-    """Allows claims from the queue again. Idempotent."""
-
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
         changes = {"paused": False, "pause_reason": None} if queue.paused else {}
@@ -232,7 +223,6 @@ def _write(
     reason: str | None = None,
     data: dict[str, Any] | None = None,
 ) -> Queue:
-    """Changes a locked queue. The audit entry has `data`, or else the values before and after."""
     if not changes:
         return queue
     before = {name: getattr(queue, name) for name in changes}
@@ -255,7 +245,6 @@ def _write(
 
 
 def _columns(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
-    """Returns the columns for these settings. A changed start rate keeps the starts that remain in `budget`."""
     columns = columns_of(settings, budget, now_us)
     if "key_start_rate" in columns:
         starts, per_ms = columns.pop("key_start_rate") or (None, None)
@@ -264,9 +253,7 @@ def _columns(settings: Mapping[str, Any], budget: StartBudget | None, now_us: in
 
 
 def _check(options: QueueOptions, policy: Policy) -> None:
-    """Raises one InvalidArgument with every rule that the settings break in a namespace of that policy."""
     faults = value_faults(options)
-    # Under AGED, these settings must keep their defaults.
     if policy == Policy.AGED and not faults:
         defaults = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
         changed = [name for name, default in defaults.items() if getattr(options, name) not in (UNSET, default)]
@@ -276,10 +263,7 @@ def _check(options: QueueOptions, policy: Policy) -> None:
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
-    """Returns a queue of the principal's namespace and scope.
-
-    Raises NotFound, PermissionDenied. A deleted queue can be read, but not locked for a change.
-    """
+    """A deleted queue can be read, but locking it for a change raises NotFound."""
     rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
     principal.require_queue(queue_id)
@@ -302,7 +286,6 @@ def ids_of(principal: Principal, queues: Iterable[str]) -> dict[str, str]:
 
 
 def id_of(principal: Principal, queue: str, *, field: str = "queue") -> str:
-    """Returns the ID for a queue's name or ID. Raises NotFound for an unknown name."""
     queue_id = ids_of(principal, [queue])[queue]
     if queue_id == ids.NO_ID:
         raise NotFound.about(field, "no such queue", "no such queue")
@@ -325,7 +308,6 @@ def queue_deleted(field: str = "queue_id") -> NotFound:
 def page(
     principal: Principal, *, limit: int, after: str | None, name: str | None = None
 ) -> tuple[list[Queue], str | None]:
-    """Up to `limit` queues in the credential's scope, oldest first, and the id to continue after (None at the end)."""
     queues = Queue.objects.filter(namespace_id=principal.namespace_id, deleted_at=None, queue_id__gt=after or "")
     if name is not None:
         queues = queues.filter(name=name)

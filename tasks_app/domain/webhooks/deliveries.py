@@ -47,8 +47,8 @@ TURN_SECONDS: Final = 5.0  # after this time, the thread is released for other w
 THREADS: Final = 8
 PAGE_EVENTS: Final = 500
 RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000, multiplier=2)
-PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600  # A webhook that has failed for this long is paused.
-RECENT_MAX: Final = 20  # deliveries that a webhook's row remembers
+PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600
+RECENT_MAX: Final = 20
 _GONE: Final = "410"  # With this HTTP status, the receiver asks for no more deliveries.
 _IPV6_INTERNET: Final = ip_network("2000::/3")  # the range from which public IPv6 addresses are assigned
 _6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
@@ -65,7 +65,7 @@ class Delivery:
     task_id: str
     answer: str
     ms: int
-    is_taken: bool  # whether the receiver answered with a 2xx status
+    is_taken: bool
     retry_after_ms: int = 0
 
 
@@ -89,7 +89,6 @@ def signature(secret: str, message_id: str, timestamp: int, body: bytes) -> str:
 
 
 def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at: int | datetime) -> Delivery:
-    """Sends one message once. `at` is the time of the event."""
     content = {"type": kind, "timestamp": instants.format_rfc3339(at), "data": data}
     body = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode()
     now_us = instants.process_now_us()
@@ -143,8 +142,7 @@ def due() -> list[Due]:
 
 
 def deliver(due_hook: Due) -> None:
-    """Sends new events in order, until none is left, a request fails or `TURN_SECONDS` have passed."""
-    lease_until = _store(due_hook.webhook_id, due_hook.next_at)  # Takes the lease, unless another node was first.
+    lease_until = _store(due_hook.webhook_id, due_hook.next_at)
     hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=due_hook.webhook_id).first()
     if lease_until is None or hook is None:
         return
@@ -158,17 +156,16 @@ def deliver(due_hook: Due) -> None:
         if time.monotonic() > ends_at:
             columns.setdefault("wait_ms", 0)
         lease_until = _store(due_hook.webhook_id, lease_until, **columns)
-        has_released_lease = "wait_ms" in columns  # after a failure, or because the time is up
+        has_released_lease = "wait_ms" in columns
         if lease_until is None or has_released_lease:
             return
         # The next `_columns_after` reads `recent` and the failures from `hook`, so it must match the stored row.
         for name, value in columns.items():
             setattr(hook, name, value)
-    _store(due_hook.webhook_id, lease_until, wait_ms=0)  # Releases the lease.
+    _store(due_hook.webhook_id, lease_until, wait_ms=0)
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
-    """Returns the keywords for `_store` after a delivery. After a failure they include `wait_ms`."""
     recent = json.dumps([asdict(delivery), *json.loads(hook.recent)][:RECENT_MAX])
     if delivery.is_taken:
         return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
@@ -209,7 +206,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
     After each page it yields (position, None, {}), so that the webhook moves past the events that it does not want.
     """
     position, is_last = hook.position, False
-    principal = operator_of(hook.namespace_id)  # It may read the events of every queue.
+    principal = operator_of(hook.namespace_id)
     while not is_last:
         page = read_feed(principal, after=position, limit=PAGE_EVENTS, since=instants.from_datetime(hook.since))
         events_to_send = [event for event in page.events if _is_wanted(hook, event)]

@@ -9,7 +9,7 @@ from tasks_app.models import Task
 from tasks_app.shared import celery_calls
 from tasks_app.shared.generated_keys import is_direct_key, label_of
 
-_DJANGO_CALL: Final = {"args", "kwargs", "priority"}  # the members that the payload of every Django task has
+_DJANGO_CALL: Final = {"args", "kwargs", "priority"}
 
 
 def result_id_of(task_id: str) -> str | None:
@@ -47,7 +47,6 @@ def _in_payload(task: Task) -> str | None:
 def _from_key(task: Task) -> str | None:
     if task.reference is None:
         return task.task_id
-    # The key is "" if retention has deleted the idempotency record.
     key = idempotency_keys([task.task_id]).get(task.task_id, "")
     if task.handler.handler_version == celery_calls.VERSION:
         return label_of(key)  # The key of a Celery call begins with Celery's task ID.

@@ -19,7 +19,7 @@ from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX, WE
 from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.shared.declarations import printable_fault
 
-OVERLAP_SECONDS: Final = 24 * 3600  # how long the old secret still signs messages after a rotation
+OVERLAP_SECONDS: Final = 24 * 3600
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,6 @@ class Subscription:
     queue_ids: Collection[str] = ()
 
     def columns(self, namespace_id: str) -> dict[str, str]:
-        """Validates the subscription, and returns it as columns of `Webhook`. Raises InvalidArgument."""
         if fault := printable_fault(self.name, length_max=WEBHOOK_NAME_LENGTH_MAX):
             raise InvalidArgument.field("name", fault)
         if fault := url_fault(self.url):
@@ -116,12 +115,11 @@ def resume(operator: Operator, hook: Webhook, *, skip: bool) -> None:
 
 
 def remove(operator: Operator, hook: Webhook, *, reason: str) -> None:
-    _change(operator, hook, "webhook.remove", columns=None, reason=reason)  # None deletes the row.
+    _change(operator, hook, "webhook.remove", columns=None, reason=reason)
 
 
 def send_test(operator: Operator, hook: Webhook) -> Delivery:
-    """Sends one message of the type `orbit.test` now, and waits for the response."""
-    _change(operator, hook, "webhook.test", columns={})  # Checks the permission, and writes the audit entry.
+    _change(operator, hook, "webhook.test", columns={})
     now = instants.process_now_us()
     return send(hook, ids.new_id(now), "orbit.test", owner_names(hook), at=now)
 
@@ -136,7 +134,7 @@ def _audited(columns: dict[str, str]) -> dict[str, str]:
 
 
 def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, Any] | None, **more: Any) -> None:
-    """Writes `columns`, or removes the webhook if they are None. Raises PermissionDenied or NotFound."""
+    """Writes `columns`, or removes the webhook if they are None."""
     allowed(operator, Right.MANAGE_WEBHOOKS, hook)
 
     def run(tx: Tx) -> None:

@@ -12,7 +12,7 @@ from tasks_app.models import IdempotencyRecord, JoinedCall, Operation
 # `ids.new_id` can move one of them by up to a second when transactions overlap.
 _USUAL_GAP_MS: Final = 2
 LARGEST_GAP_MS: Final = 2_000
-_TIMESTAMP_DIGITS: Final = 12  # hexadecimal
+_TIMESTAMP_DIGITS: Final = 12
 
 
 def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
@@ -36,7 +36,7 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
 
 
 def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
-    ranges: list[list[int]] = []  # [first, last] in milliseconds; overlapping ranges are merged
+    ranges: list[list[int]] = []
     for at_ms in sorted(map(timestamp_ms, task_ids)):
         if ranges and at_ms - gap_ms <= ranges[-1][1]:
             ranges[-1][1] = at_ms + gap_ms

@@ -24,12 +24,10 @@ def seeks(namespace_id: str, tag: str, states: Collection[str], handler_refs: Co
     If `states` or `handler_refs` is empty, it matches everything.
     """
     with reading() as tx:
-        # `Wanted` takes the namespace as an SQL expression with its parameters.
         return index_of(tx).seeks(Wanted(("%s", [namespace_id]), tag, states, handler_refs))
 
 
 def task_ids(ranges: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int) -> list[str]:
-    """Returns the first task IDs in the result of `seeks` whose rows `g` meet the conditions."""
     with reading() as tx:
         return [task_id for (task_id,) in tx.rows(*ids_query(ranges, conditions, direction, limit))]
 
@@ -48,7 +46,7 @@ def has_tag(tag: str) -> Query:
 
 
 def update_statement(tx: Tx, columns_by_task: Mapping[str, Mapping[str, object]]) -> Query:
-    """Returns the statement that sets the same columns in the rows of these tasks. They must be locked."""
+    """The tasks must be locked."""
     ordered = sorted(columns_by_task)
     columns = [columns_by_task[task_id] for task_id in ordered]
     return tx.dialect.update_by_id("orbit_task_tag", "task_id", ordered, columns)

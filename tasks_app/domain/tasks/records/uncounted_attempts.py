@@ -10,7 +10,6 @@ from tasks_app.states import AttemptState, RetryMode, Steps
 
 
 def count(tx: Tx, task_id: str) -> int:
-    """Returns their number. It is subtracted for a retry's backoff, and for a replay's `max_attempts`."""
     # An attempt that reports a wait after a cancel or the deadline is WAITING too, but its task is not suspended. It
     # writes no row in `orbit_wait`, so the condition on `number` leaves it out.
     has_waited = "state = %s AND number <= (SELECT attempt FROM orbit_wait WHERE task_id = %s)"

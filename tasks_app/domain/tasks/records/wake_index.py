@@ -7,7 +7,6 @@ _END_OF_TIME_US = 2**62
 
 
 def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
-    """Returns (application_id, oldest `wake_at`) for applications with due tasks, using one index seek for each."""
     rows = tx.rows(_earliest_sql(tx, f"wake_at <= %s{after_bookmark()}"), [now_us])
     return [(application_id, int(at)) for application_id, at in rows if at is not None]
 

@@ -1,8 +1,4 @@
-"""Decides whether each submission is a duplicate, joins an unfinished task, is a new task or is refused.
-
-To add a rule, add a step to `_decide`. If the rule needs more rows, add a query to `read_snapshot`, so that it costs no
-extra round trip.
-"""
+"""Decides whether each submission is a duplicate, joins an unfinished task, is a new task or is refused."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -53,8 +49,6 @@ from tasks_app.states import Policy, RetryMode, TaskState
 
 
 class QueueRow(NamedTuple):
-    """A queue's default priority, and its quota and that of its application."""
-
     queue_id: str
     default_priority: int | None
     max_unfinished: int | None
@@ -75,16 +69,14 @@ class QueueRow(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The rows that a transaction has read in order to check its submissions."""
-
     principal: Principal
-    records: Mapping[str, duplicates.Record]  # by idempotency key
+    records: Mapping[str, duplicates.Record]
     queues: Mapping[str, QueueRow]
-    resource_refs: Mapping[str, int]  # by resource key
+    resource_refs: Mapping[str, int]
     parents: Mapping[str, TaskRow]  # locked
     debounce_groups: DebounceGroups  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
-    cancels: Sequence[Order]  # the standing cancels that may cover submissions which were waiting in an outbox
+    cancels: Sequence[Order]
     sequence_room: SequenceRoom
 
 
@@ -130,7 +122,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 submission = replace(submission, after_insert=accepted.after_insert)
             proposed = NewTask(submission, accepted.task, accepted.canceled_by)
             new = _note_new_task(tx, snapshot, proposed, accepted.receipt, added_by_queue)
-            if new is None:  # It fits only if the earlier candidates do not commit, so a later call decides.
+            if new is None:
                 break
             new_by_key[submission.key] = new
         outcomes.append(accepted)
@@ -145,10 +137,6 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
 def _note_new_task(
     tx: Tx, snapshot: Snapshot, new: NewTask, receipt: Receipt, added_by_queue: Counter[str]
 ) -> NewTask | None:
-    """Adds a task to its debounce group, its unique key and `added_by_queue`, so that later candidates see it.
-
-    Returns the task to insert, or None if the earlier candidates have left no room for it under a quota.
-    """
     submission, task, canceled_by = new
     if canceled_by is not None:
         snapshot.unique_keys.add(submission.request, receipt, ends_at_once=True)
@@ -170,7 +158,7 @@ def _note_new_task(
     new = NewTask(_with_inherited_token(tx, snapshot, submission), task)
     snapshot.debounce_groups.add(new)
     snapshot.unique_keys.add(submission.request, receipt, ends_at_once=False, may_borrow=submission.resumes_sequence)
-    # Work that may have run before a restore, and is not safe to repeat, becomes UNKNOWN on arrival (`inserts.py`).
+    # Work that may have run before a restore, and is not safe to repeat, becomes UNKNOWN on arrival.
     is_in_doubt = new.submission.restored_at and task.retry.mode != RetryMode.SAFE
     if is_in_doubt and task.state is TaskState.READY:
         snapshot.unique_keys.note_unknown(task.task_id)
@@ -194,7 +182,6 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _require_queue(snapshot, request)
     _require_unused_key(snapshot, submission)
     debounce_group = snapshot.debounce_groups.open_for(request)
-    # The times of a submission from an outbox are checked as of when it was enqueued.
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), debounce_group))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
@@ -231,7 +218,6 @@ def _delayed_for_stopping_task(tx: Tx, snapshot: Snapshot, request: SubmitReques
 def _quota_error(
     snapshot: Snapshot, submission: Submission, added_to_queue: int = 0, added_to_application: int = 0
 ) -> OrbitError | None:
-    """Returns the error if the task does not fit. The tasks that wait in a sequence for its ancestors do not count."""
     queue = snapshot.queues[submission.request.queue_id]
     if queue.quota_error(added_to_queue, added_to_application) is None:
         return None
@@ -240,7 +226,7 @@ def _quota_error(
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
-    """Passes on the mark of the submitting task, if that may have run before a restore (`rules/restores.py`)."""
+    """Passes on the mark of the submitting task, if that may have run before a restore."""
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
         token = min(int(submission.request.restore_token), tx.now_us)
@@ -252,7 +238,6 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
 
 
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
-    """Returns the standing cancel that covers the task, if any. Only a task from an outbox can have one."""
     if submission.enqueued_at is None:
         return None
     if submission.request.delay_ms:  # A cancel of scheduled tasks covers it even if its delay has passed since.
@@ -292,7 +277,6 @@ def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> None:
 
 
 def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
-    """Raises IdempotencyConflict if the key has a record. It names that task only if the credential may see it."""
     record = snapshot.records.get(submission.key)
     if record is not None:
         details = duplicates.conflict_details(snapshot.principal, record, submission)
@@ -309,7 +293,6 @@ def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None
 
 
 def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) -> TaskRow | None:
-    """Returns the parent, if the request names one. A *flow* is a chain, a group or a chord."""
     if request.parent_task_id is None:
         return None
     parent = snapshot.parents.get(request.parent_task_id)
@@ -338,7 +321,7 @@ def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None
     if parent is not None:
         return parent.priority
     if snapshot.principal.policy is Policy.AGED:
-        return 0  # Only the policy STRICT has configurable defaults.
+        return 0
     queue_default = snapshot.queues[request.queue_id].default_priority
     return snapshot.principal.default_priority if queue_default is None else queue_default
 
@@ -380,7 +363,7 @@ def _build_task(
         created_at=tx.now_us,
         updated_at=tx.now_us,
         retry=request.retry,
-        sequence_continues=request.sequence_on_failure == CONTINUE or None,  # stored as NULL instead of False
+        sequence_continues=request.sequence_on_failure == CONTINUE or None,
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
         tags=_tags(submission, parent),
         **stored_options(request, fairness_key=_fairness_key(request, parent)),
@@ -388,7 +371,7 @@ def _build_task(
 
 
 def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
-    """Reads what `admit` needs, usually in one round trip. Raises Unauthenticated.
+    """Reads what `admit` needs, usually in one round trip.
 
     It then locks the submissions' unique keys, debounce groups and parents, if they have any.
     """

@@ -22,7 +22,7 @@ STOPPED_MESSAGE: Final = "not tried in this request; send the item again with th
 
 
 class Verdict(Enum):
-    ACCEPTED = "ACCEPTED"  # committed now, or by an earlier request with the same key
+    ACCEPTED = "ACCEPTED"
     REJECTED = "REJECTED"  # nothing was added; the batch continues
     UNKNOWN = "UNKNOWN"  # the task may or may not exist; ends the batch
     NOT_ATTEMPTED = "NOT_ATTEMPTED"  # the batch had ended: an unknown outcome, an invalid credential, or a timeout
@@ -30,8 +30,6 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ItemResult:
-    """The result of one item. ACCEPTED has a `receipt`, and REJECTED and UNKNOWN have an `error`."""
-
     verdict: Verdict
     receipt: Receipt | None = None
     error: OrbitError | None = None

@@ -1,11 +1,11 @@
 """Tracks debounced submits, so that only the last task of each debounce group runs.
 
-A group is a run of submits with the same queue, handler and debounce key, each replacing the task of the one before.
+A group is a run of submits with the same queue, handler and debounce key, each replacing the task of the one before. It
+is over as soon as its newest task has started or ended. The tasks of the next group *follow* one that has started,
+which means that claims wait for its end (docs/internals/decisions/keys.md).
 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
-second decides the race with a worker that starts the task. Nothing else updates a group: it is over as soon as its
-newest task has started or ended. The tasks of the next group *follow* one that has started, which means that claims
-wait for its end (`claims/earlier_runs.py`). See docs/internals/decisions/keys.md.
+second decides the race with a worker that starts the task.
 
 A call from an outbox can arrive after a later one. If that one's task is still waiting, it replaces the late call.
 """
@@ -32,12 +32,9 @@ from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
 
 class GroupRow(NamedTuple):
-    """A row of `orbit_burst`."""
-
     burst_id: str
-    task_id: str  # the group's newest task
-    began_at: int  # when the group's first call was made
-    # The position of the group's latest call that came from an outbox.
+    task_id: str
+    began_at: int
     outbox_id: str | None = None
     outbox_position: int | None = None
     written_at: int | None = None
@@ -55,19 +52,16 @@ class _Replacement(NamedTuple):
 
 
 class DebounceGroups:
-    """The groups that one transaction has locked, and the changes that its new tasks make to them."""
-
     def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
-        """`tasks` has the locked rows of the groups' newest tasks, except those that were pruned."""
-        self.replaced: dict[str, _Replacement] = {}  # by the id of the replaced task
+        self.replaced: dict[str, _Replacement] = {}
         self.merging_calls: list[MergingCall] = []
         self.follows: dict[str, str | None] = {}  # id of a new task -> the started task that it must wait for
         self._tasks = tasks
-        self._last_started: dict[str, str | None] = {}  # by group
-        self._stored: set[str] = set()  # the groups that already have a row
+        self._last_started: dict[str, str | None] = {}
+        self._stored: set[str] = set()
         self._open: dict[str, OpenGroup] = {}  # the groups whose newest task can still be replaced
-        self._changed: dict[str, GroupRow] = {}  # the rows that `store` must write
-        self._positions: dict[str, Position | None] = {}  # by group
+        self._changed: dict[str, GroupRow] = {}
+        self._positions: dict[str, Position | None] = {}
         for row in locked:
             group_id, task_id, began_at, *_ = row
             self._positions[group_id] = row.position
@@ -80,12 +74,10 @@ class DebounceGroups:
                 self._open[group_id] = OpenGroup(task_id, began_at, task.available_at)
 
     def open_for(self, request: SubmitRequest) -> OpenGroup | None:
-        """Returns the group whose newest task the request would replace, if any."""
         group_id = _group_id(request)
         return None if group_id is None else self._open.get(group_id)
 
     def add(self, new: NewTask) -> None:
-        """Adds an admitted task to its group, if it is debounced. It becomes the newest, unless it is late."""
         group_id = _group_id(new.submission.request)
         debounce = new.submission.request.debounce
         if group_id is None or debounce is None:
@@ -145,7 +137,7 @@ def _to_follow_after(newest: TaskRow) -> str | None:
 
 
 def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:
-    """Locks the stored groups of the requests, in the order of their ids. Runs no statement if none is debounced."""
+    """Locks the stored groups of the requests, in the order of their ids."""
     group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
     if not group_ids:
         return []
@@ -160,10 +152,7 @@ def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[Grou
 
 
 def _group_id(request: SubmitRequest) -> str | None:
-    """Returns the id of the request's debounce group, or None if it is not debounced. The format must never change.
-
-    The handler's version is left out, so that a group continues through a deploy.
-    """
+    """The format is stored. It leaves out the handler's version, so that a group continues through a deploy."""
     if request.debounce is None:
         return None
     identity = json.dumps([request.queue_id, request.handler, request.debounce.key])

@@ -39,7 +39,6 @@ class Record(NamedTuple):
 
 
 def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt | None:
-    """Returns the record's receipt if the content matches. Raises PermissionDenied for a queue out of scope."""
     if bytes(record.digest) != digest:
         return None
     principal.require_queue(record.queue_id)
@@ -86,7 +85,7 @@ def _has_policy_changed(principal: Principal, since: Record) -> bool:
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one."""
+    """Only a key that the caller chose needs a call digest."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_generated_key(submission.key):
@@ -95,7 +94,6 @@ def call_digest_of(submission: Submission, policy: Policy) -> str | None:
 
 
 def conflict_details(principal: Principal, record: Record, submission: Submission) -> dict[str, Any]:
-    """Names the existing task if the credential may see it. If only options differ, this includes its receipt."""
     if not principal.in_scope(record.queue_id):
         return {}
     details: dict[str, Any] = {"task_id": record.task_id}
@@ -125,10 +123,7 @@ def find_receipt(
 
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """Selects idempotency records with a lock.
-
-    Take the keys' `idempotency_locks` first, so that the read waits for another request's uncommitted record.
-    """
+    """Take the keys' `idempotency_locks` first, so that the read waits for another request's uncommitted record."""
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (

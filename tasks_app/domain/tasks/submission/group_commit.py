@@ -38,13 +38,12 @@ class _Backlog:
     running: int = 0
 
 
-_patience = Patience()  # learns from recent transactions how long to wait for a running one
+_patience = Patience()
 _lock = threading.Lock()
-_backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
+_backlogs: dict[str, _Backlog] = {}
 
 
 def accept_batched(principal: Principal, submission: Submission) -> Accepted:
-    """Accepts one task as `accept` does, but in one transaction with the credential's concurrent submits."""
     request = _Request(submission)
     backlog, batch = _enqueue(principal, request)
     if batch:
@@ -65,7 +64,6 @@ def _enqueue(principal: Principal, request: _Request) -> tuple[_Backlog, list[_R
         backlog.waiting.append(request)
         if not backlog.running:
             return backlog, _take_batch(backlog)
-    # Wait until the running transaction ends or takes unusually long.
     request.wakeup.wait(_patience.seconds)
     with _lock:
         batch = _take_batch(backlog) if request in backlog.waiting else []
@@ -99,7 +97,6 @@ def _lead(principal: Principal, backlog: _Backlog, batch: list[_Request]) -> Non
 
 
 def _accept_batch(principal: Principal, submissions: list[Submission]) -> list[Outcome]:
-    """Returns the outcomes of the first submissions, or none if a shared transaction fails."""
     if len(submissions) == 1:
         return accept_some(principal, submissions)
     try:

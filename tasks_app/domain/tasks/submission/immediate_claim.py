@@ -19,8 +19,6 @@ from tasks_app.states import TaskState
 
 
 class GrantedClaim(NamedTuple):
-    """A turn from the scheduler: what to claim, and where to report the outcome."""
-
     request: ClaimRequest
     report: Callable[[ClaimOutcome | None], object]  # Call it exactly once, with None if the claim failed.
 
@@ -31,7 +29,6 @@ _sources: list[TurnSource] = []
 
 
 def subscribe(source: TurnSource) -> Callable[[], None]:
-    """Registers a source of turns, and returns the function that removes it again."""
     _sources.append(source)
     return lambda: _sources.remove(source)
 
@@ -49,7 +46,6 @@ class ImmediateClaim:
         self._unconfirmed: ClaimOutcome | None = None  # the claim's outcome, kept in case the COMMIT gets no reply
 
     def flush(self, ledger: Ledger, new_tasks: Sequence[TaskRow]) -> set[str]:
-        """Flushes the ledger, with a claim if it gets a turn. Returns the claimed tasks, or raises ClaimFailed."""
         self.close()  # If an earlier try of the transaction was rolled back, it may still have the turn.
         self._turn = None if self._was_tried else _ask_for_turn(new_tasks)
         self._was_tried = True
@@ -112,7 +108,7 @@ def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:
         ledger.flush()
         claims.confirm(ledger.tx, outcome)
     except UNAVAILABLE_ERRORS:
-        raise  # `run_transaction` decides whether to retry.
+        raise
     except Exception as error:
         log_fallback("claim with accept", error)
         raise ClaimFailed from error

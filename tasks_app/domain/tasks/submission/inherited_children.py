@@ -30,7 +30,7 @@ from tasks_app.wire.strict_json import canonical, parse_document
 class Match(NamedTuple):
     """What a new child has to do with an earlier one. If neither member is set, it is simply a new task."""
 
-    receipt: Receipt | None = None  # of the earlier child, which stands for the new one
+    receipt: Receipt | None = None
     link: Callable[[Tx, TaskView], None] | None = None  # makes the inserted task the earlier child's replay
 
 
@@ -85,7 +85,6 @@ def _lock_if_never_started(tx: Tx, child_id: str, *, before: int) -> TaskRow | N
 
 
 def _link_as_replay(child: TaskRow, tx: Tx, task: TaskView) -> None:
-    """Makes the new task the child's replay, so that it counts in its place and nobody submits that child again."""
     Task.objects.filter(pk=task.task_id).update(replayed_from=child.task_id)
     ledger = Ledger(tx)
     data = {"replayed_as": task.task_id}

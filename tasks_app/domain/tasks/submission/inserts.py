@@ -1,4 +1,4 @@
-"""Builds and inserts the rows of the tasks that `admission.py` has admitted.
+"""Builds and inserts the rows of admitted tasks.
 
 The inserts share a round trip with the ledger's counter updates, unless a task must change its state on arrival.
 """
@@ -39,11 +39,9 @@ _Row = Sequence[Any]
 
 
 class _Rows(NamedTuple):
-    """The rows that one new task adds."""
-
-    key: str  # the idempotency key
+    key: str
     record: _Row  # the idempotency record, without its id
-    task: Mapping[str, Any]  # by column, in the same order for every task
+    task: Mapping[str, Any]
     event: EventRow
     audit_entry: _Row
 
@@ -52,9 +50,6 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
     """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks.
 
     With `claim`, the transaction also claims for a worker that is waiting, if there is one.
-
-    Raises Unregistered at the first use of a handler or resource key, KeyTaken after a race for a debounce key,
-    QueueFull, ApplicationFull and ClaimFailed.
     """
     all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
     ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
@@ -81,7 +76,6 @@ def _forbids_immediate_claim(new: NewTask) -> bool:
 def _add_tasks(
     ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], references: References
 ) -> list[TaskRow]:
-    """Adds the tasks to the ledger. Their rows exist after its next flush."""
     tx, principal = ledger.tx, snapshot.principal
     snapshot.debounce_groups.store(tx)
     # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
@@ -103,7 +97,6 @@ def _add_tasks(
 
 
 def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
-    """Returns a new task's row without reading it. The columns that are not inserted have their defaults."""
     stored = {"steps": Steps.NONE.value, **columns}
     return from_columns([stored.get(field.name) for field in fields(TaskRow)])
 
@@ -171,7 +164,6 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
     ]
     if tags:
         statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
-    # A periodic job erases a sensitive task's payload once nothing needs it.
     erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
     if erasures:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
@@ -195,7 +187,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
         )
         hints.append(hint)
     publish(*hints)
-    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))  # tells the other servers
+    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
     for _, task, _ in new_tasks:
         # A replay that inherits steps overrides `handler_ref`. Statistics ignore that, and use the task's handler.
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
@@ -252,7 +244,6 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
         "tier": _tier(principal, task),
         "state": str(task.state),
         "revision": 1,
-        # A task with a resource key is HELD, which claims do not read, until the key has a permit for it.
         "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
         "attempts": 0,
         "losses": 0,
@@ -260,7 +251,6 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
         "restored_at": submission.restored_at or None,
         "yields": 0,
         "yieldable": True,
-        # ON_REQUEST is stored as NEVER with a flag (`retries.mode_of`).
         "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
         "retry_on_request": is_on_request or None,
         "max_attempts": retry.max_attempts,
@@ -288,7 +278,6 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
 
 
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
-    """Derives a child's origin from its parent. A replay inherits its original's, and other tasks get a new one."""
     submission, task, _ = new
     parent = snapshot.parents.get(task.parent_task_id or "")
     if parent is None:
@@ -305,7 +294,6 @@ def _tier(principal: Principal, task: TaskView) -> int:
 
 
 def _handler_ref(new: NewTask, references: References) -> int:
-    """A replay that inherits steps brings the ID of the handler's variant for workers that support steps."""
     return new.submission.handler_ref or references.handlers[new.task.handler, new.task.handler_version]
 
 

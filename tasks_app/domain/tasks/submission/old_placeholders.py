@@ -18,7 +18,6 @@ _EXPIRES_IN_MS: Final = _DELAY_MS + 1
 
 
 def converted(submission: Submission) -> Submission:
-    """Returns the tombstone for a placeholder, and any other submission as it is."""
     if (submission.request.delay_ms, submission.request.expires_in_ms) != (_DELAY_MS, _EXPIRES_IN_MS):
         return submission
     request = structs.replace(submission.request, delay_ms=None, expires_in_ms=None)

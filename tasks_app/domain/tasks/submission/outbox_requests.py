@@ -1,7 +1,7 @@
 """Turns a request that a Django project has stored in its outbox into a submission, or into a schedule's task.
 
 A stored request differs from that of the HTTP API in one member: it has `queue`, a name or an ID, instead of
-`queue_id`. A relay replaces that member itself, and a recovery has it replaced here. The others keep their text.
+`queue_id`.
 """
 
 import json
@@ -22,14 +22,13 @@ from tasks_app.wire.strict_json import JsonNode, parse_document
 
 
 def submission_of(principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
-    """Validates an entry as the HTTP API would. `known` caches the ids of queues by name. Raises OrbitError."""
+    """Validates an entry as the HTTP API would. `known` caches the ids of queues by name."""
     check_idempotency_key([key])
     submit = read_request(request, queue_id_of=partial(queue_id_in, principal, known))
     return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
 
 def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRequest:
-    """Parses a stored request. `queue_id_of` resolves the name of its queue. Raises OrbitError."""
     document = parse_document(request)
     members = _members(document)
     queue = json.loads(members.pop("queue", "null"))
@@ -39,17 +38,15 @@ def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRe
 
 
 def read_stored_task(task: JsonNode) -> SubmitRequest:
-    """Parses a stored request that already has its `queue_id`. Raises OrbitError."""
     try:
         return read_task(task)
     except InvalidArgument:
-        if ERASED in _members(task):  # The project has replaced the payload with a marker.
+        if ERASED in _members(task):
             raise InvalidArgument("its task had already ended, and its sensitive arguments were erased") from None
         raise
 
 
 def plan_task_of(task: JsonNode) -> str:
-    """Returns a stored request with its `queue_id` as the `task` in the definition of a plan."""
     members = _members(task)
     # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
     members.pop("restore_token", None)

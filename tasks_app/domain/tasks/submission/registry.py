@@ -12,7 +12,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.ledger import watches
 from tasks_app.domain.tasks.queries.reads import TaskView
 
-Handler = tuple[str, str]  # name, version
+Handler = tuple[str, str]
 
 _CACHE_SIZE_MAX = 10_000
 # (namespace, name, version) -> reference. A handler's row never changes and is never deleted.
@@ -34,7 +34,6 @@ class Unregistered(Exception):
 
 
 def require_references(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> References:
-    """Returns the references of the tasks from the cache and `resource_refs`, without a query. Raises Unregistered."""
     handlers = {(task.handler, task.handler_version) for task in tasks}
     resource_keys = {task.resource_key for task in tasks if task.resource_key is not None}
     cached = cached_handler_refs(namespace_id, handlers)
@@ -46,11 +45,10 @@ def require_references(namespace_id: str, tasks: Sequence[TaskView], resource_re
 
 
 def register(namespace_id: str, handlers: Sequence[Handler], resource_keys: Sequence[str]) -> None:
-    """Creates the handlers and resource keys that do not exist yet, and caches the references of the handlers."""
     if handlers:
-        handler_refs(namespace_id, handlers)  # called only to create and cache them
+        handler_refs(namespace_id, handlers)
     if resource_keys:
-        rows = [(namespace_id, key, 0) for key in resource_keys]  # No task holds a new key.
+        rows = [(namespace_id, key, 0) for key in resource_keys]
         _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
 
 

@@ -36,7 +36,7 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
         if not took_place_of_original:
             sequence.last_position += 1
             places.append(Place(task.task_id, sequence.sequence_id, sequence.last_position, due_at))
-        becomes_head = sequence.head_id in (_NO_HEAD, original)  # The sequence is new, or its head is being replayed.
+        becomes_head = sequence.head_id in (_NO_HEAD, original)
         if becomes_head:
             sequence.head_id, sequence.halted_at = task.task_id, None
         else:
@@ -95,7 +95,7 @@ def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | N
     not pass it, so they get the same kind of error in `held_back`.
     """
     reason = "an earlier item of its sequence was refused"
-    refusals: dict[str | None, OrbitError] = {}  # by sequence key
+    refusals: dict[str | None, OrbitError] = {}
     for submission, error in zip(batch, errors, strict=False):
         key = submission.request.sequence_key
         if key is not None and isinstance(error, Exhausted):

@@ -17,21 +17,16 @@ _MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}
 
 
 class Room(NamedTuple):
-    """How many unfinished tasks do not count against a submission."""
-
     in_queue: int
     in_application: int
 
 
 class SequenceRoom:
-    """Counts the tasks that wait behind the ancestors of one transaction's submissions."""
-
     def __init__(self, tx: Tx) -> None:
         self._tx = tx
         self._waiting: dict[str, list[tuple[str, int]]] = {}  # by parent: (queue ID, number of waiting tasks)
 
     def of(self, submission: Submission) -> Room:
-        """Returns the room for a submission. Runs no statement unless it is a child or the replay of one."""
         parent_id = submission.request.parent_task_id or submission.replayed_parent_id
         if parent_id is None:
             return Room(in_queue=0, in_application=0)
@@ -48,7 +43,6 @@ class SequenceRoom:
         return counts
 
     def _count(self, sequence: str) -> list[tuple[str, int]]:
-        """Returns how many tasks of each queue wait behind the first task of the sequence."""
         rows = self._tx.rows(
             "SELECT t.queue_id, COUNT(*) FROM orbit_sequence_place p JOIN orbit_task t ON t.task_id = p.task_id"
             f" WHERE p.sequence_id = %s AND {IS_BEHIND_SQL} GROUP BY t.queue_id",
@@ -58,10 +52,7 @@ class SequenceRoom:
 
 
 def _sequences_of(parent_id: str) -> set[str]:
-    """Returns the IDs of the sequences of a task and of its ancestors.
-
-    The search stops at the first task that has ended for good, because that task no longer waits for its descendants.
-    """
+    """Stops at the first ancestor that has ended for good, because that one no longer waits for its descendants."""
     sequence_ids = set()
     ancestors = Task.objects.only("state", "namespace_id", "sequence_key", "parent_task_id")
     ancestor = ancestors.filter(pk=parent_id).first()

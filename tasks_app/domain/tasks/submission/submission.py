@@ -26,7 +26,6 @@ __all__ = ["Accepted", "IfHeld", "Outcome", "Receipt", "Submission", "accept", "
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
-    """Accepts one task. Raises the error if it is not accepted."""
     (outcome,) = accept_some(principal, [submission])
     if isinstance(outcome, OrbitError):
         raise outcome
@@ -79,7 +78,6 @@ def _merging_calls(snapshot: admission.Snapshot) -> list[MergingCall]:
 def _accept_with_retries(
     principal: Principal, candidates: Sequence[Candidate], claim: ImmediateClaim | None = None
 ) -> list[Outcome]:
-    """Repeats the transaction until at least the first candidate has an outcome. Each error below rolls it back."""
     while True:
         transaction = partial(_accept_in, principal=principal, candidates=candidates, claim=claim)
         try:
@@ -87,9 +85,9 @@ def _accept_with_retries(
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
         except KeyTaken:
             continue
-        except ClaimFailed:  # The next try accepts the tasks without the claim.
+        except ClaimFailed:
             continue
-        except registry.Unregistered as missing:  # This is the first use of a handler or resource key.
+        except registry.Unregistered as missing:
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
         except OrbitError as refusal:  # The credential is invalid, or a concurrent request has used up a quota.
             if len(candidates) == 1:
@@ -134,7 +132,6 @@ def _any_accepted(outcomes: Sequence[Outcome]) -> bool:
 
 
 def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]:
-    """Returns the first submissions whose payloads fit into one database packet. The first one always does."""
     size = 0
     for count, submission in enumerate(submissions):
         size += len(submission.request.payload.encode("utf-8"))

@@ -5,7 +5,7 @@ never becomes unfinished again.
 
 A task that is UNKNOWN, is being canceled, or is only waiting to be marked as expired, holds no key, because a call that
 joined it might not run. But while it may still be running, the next task must wait, so it *borrows* the key from that
-one (`ordering/borrowed_keys.py`).
+one.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -40,9 +40,7 @@ class UniqueKeyHeld(FailedPrecondition):
 
 
 class _Task(NamedTuple):
-    """A task that has or had one of the locked keys."""
-
-    receipt: Receipt  # for the submissions that join it
+    receipt: Receipt
     holds_key: bool
     is_interrupted: bool = False  # it is UNKNOWN or stopping
     may_still_act: bool = False  # it is an interrupted borrower that the next task must wait for
@@ -50,15 +48,13 @@ class _Task(NamedTuple):
 
 
 class UniqueKeys:
-    """The unique keys that one transaction has locked, and the submissions that take them or join their tasks."""
-
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
         """`newest` maps the id of each key or loan to the task that its row names. `tasks` has those that exist."""
-        self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key; `admission.admit` fills it
+        self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
         self._newest = dict(newest)
         self._tasks = dict(tasks)
-        self._taken: set[str] = set()  # the ids of the keys that new tasks have taken
-        self._lent: set[str] = set()  # the ids of the loans that have changed
+        self._taken: set[str] = set()
+        self._lent: set[str] = set()
 
     @property
     def has_locks(self) -> bool:
@@ -86,11 +82,9 @@ class UniqueKeys:
         return None
 
     def must_wait(self, request: SubmitRequest) -> bool:
-        """Whether a canceled task with the request's key is still running."""
         return any(task.delays_next for task in self._tasks_with_key(request))
 
     def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool, may_borrow: bool = False) -> None:
-        """Notes an admitted task. Unless it ends at once, it takes or borrows its key."""
         key_id = _key_id(request)
         if key_id is None:
             return
@@ -118,7 +112,6 @@ class UniqueKeys:
         self._lent.add(loan_id(key_id))
 
     def store(self, tx: Tx, namespace_id: str, policy: Policy) -> None:
-        """Writes the keys that were taken, and the idempotency records and references of the joined submissions."""
         update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
         statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
         for loan in self._lent:
@@ -151,7 +144,6 @@ class UniqueKeys:
         return [task.receipt for task in self._tasks_with_key(request) if task.holds_key]
 
     def _tasks_with_key(self, request: SubmitRequest) -> list[_Task]:
-        """Returns the key's newest task, and then the one that borrowed the key last."""
         key_id = _key_id(request)
         if key_id is None:
             return []
@@ -169,7 +161,7 @@ def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
 
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
-    """Locks the submissions' keys, in the order of their ids. Runs no statement if none has a key."""
+    """Locks the submissions' keys, in the order of their ids."""
     ids_or_none = {_key_id(submission.request) for submission in submissions}
     key_ids = sorted(key_id for key_id in ids_or_none if key_id is not None)
     if not key_ids:
@@ -207,7 +199,6 @@ def mark_of(idempotency_key: str) -> str:
 
 
 def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str | None]) -> dict[str, _Task]:
-    """Reads, without locks, whether each task still holds its key, and whether the next task must wait for it."""
     if not task_ids:
         return {}
     task_rows = tx.rows(

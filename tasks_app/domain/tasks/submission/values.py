@@ -1,4 +1,4 @@
-"""The values that the steps of `submission.py` take, return and raise."""
+"""The values that the steps of a submission take, return and raise."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,8 +17,6 @@ from tasks_app.states import Action
 
 
 class IfHeld(Enum):
-    """What a submission does if an unfinished task holds its unique key."""
-
     JOIN = auto()
     REFUSE = auto()
     # It adds its task and takes the key. This is for a task that had the key before a restore erased that task.
@@ -27,7 +25,7 @@ class IfHeld(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A request to accept one task. `operation` and `key` identify it.
+    """A request to accept one task.
 
     Submissions can share a transaction only if they have the same `operation`, and none has a `before_insert` hook.
     """
@@ -36,14 +34,14 @@ class Submission:
     request: SubmitRequest
     digest: bytes
     actor: Actor | None = None  # for the audit entry; None: the credential
-    reason: str | None = None  # for the audit entry
+    reason: str | None = None
     operation: Operation = Operation.TASK_SUBMIT  # Each operation has its own idempotency keys.
-    action: Action = Action.TASKS_SUBMIT  # the permission that the credential needs
+    action: Action = Action.TASKS_SUBMIT
     # For a replay: the original's tags. They include inherited ones, so they can exceed the limit of `request`.
     replayed_tags: tuple[str, ...] = ()
-    replayed_from: str | None = None  # for a replay: the ID of the original task
-    replayed_parent_id: str | None = None  # for a replay: the original's parent
-    origin: str | None = None  # for a replay: the original's origin
+    replayed_from: str | None = None
+    replayed_parent_id: str | None = None
+    origin: str | None = None
     plan_id: str | None = None
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
@@ -59,7 +57,7 @@ class Submission:
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
-    uses_sequence_room: bool = False  # It fits its quota only with that room (`sequence_room.py`).
+    uses_sequence_room: bool = False  # It fits its quota only if the tasks that wait behind its ancestors do not count.
     # Set in a batch if an earlier item of its sequence was refused. Unless it is a duplicate, it gets this error.
     held_back: OrbitError | None = None
 
@@ -73,7 +71,6 @@ class Submission:
 
     @property
     def periods_start_at(self) -> int | None:
-        """The start of its delay and deadline. None means at acceptance."""
         return None if self.from_acceptance else self.enqueued_at
 
 
@@ -113,8 +110,6 @@ class Candidate(NamedTuple):
 
 
 class NewTask(NamedTuple):
-    """A task that has passed admission and is to be inserted."""
-
     submission: Submission
     task: TaskView
     canceled_by: Order | None = None

@@ -16,7 +16,7 @@ Part = Sequence[DueTask]
 
 
 def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: BatchSelector) -> int:
-    """Calls `sweep` for the batch, or for its parts, and adds up the results. Raises only errors that no row caused."""
+    """Raises only the errors that no row has caused."""
     changed = 0
     parts: list[Part] = [*selector.split_off_earlier_failures(due)]
     while parts:
@@ -27,7 +27,6 @@ def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: Ba
         except Exception as error:
             if not may_be_caused_by_a_row(error):
                 raise
-            # The other cases, a single row and a lock error, are logged later, when the selector is told to skip them.
             if len(part) > 1 and not is_lock_error(error):
                 log_fallback("sweep", error)
             parts = _split_or_skip(part, error, selector) + parts
@@ -38,7 +37,6 @@ def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: Ba
 
 
 def _split_or_skip(failed: Part, error: Exception, selector: BatchSelector) -> list[Part]:
-    """Returns the smaller parts to try next, or none if the cause is isolated."""
     applications = _by_application(failed)
     if len(applications) > 1:
         return applications

@@ -13,10 +13,8 @@ _failing_keys: FailureBackoff[int] = FailureBackoff("resource_key")
 
 
 def recheck_resource_keys() -> int:
-    """Rechecks one batch of the keys that are due, and returns how many. One that fails is skipped for a while."""
     skipped = _failing_keys.skipped()
     with reading() as tx:
-        # This one statement both reads the clock and tells whether any `recheck_at` has passed.
         if not tx.has_due("orbit_resource_key", "recheck_at"):
             return 0
         due = ResourceKey.objects.filter(recheck_at__lte=tx.now_us).order_by("recheck_at")

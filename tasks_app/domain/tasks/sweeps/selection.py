@@ -36,26 +36,21 @@ class DueTask(NamedTuple):
 
 class Batch(NamedTuple):
     due: list[DueTask]
-    more: bool  # more tasks may be due than fit into this batch
+    more: bool
 
 
 class BatchSelector:
-    """Reads batches, and remembers the round-robin position and the rows to skip."""
-
     def __init__(self) -> None:
         self._failing_tasks: FailureBackoff[DueTask] = FailureBackoff("task")
         self._failing_applications: FailureBackoff[str] = FailureBackoff("application")
         self._locked: dict[DueTask, float] = {}  # the busy tasks, and until when to skip them
-        self.last = ""  # the ID of the application that was served last; at first, "" sorts before every ID
+        self.last = ""
         # The applications whose tasks were due or nearly due at the last sweep, each with its earliest `wake_at`.
         self.expected: Sequence[tuple[str, int]] = ()
         self.next_due_at = math.inf  # the first of those times that is still ahead, in monotonic seconds
 
     def next_batch(self, load: Load) -> Batch:
-        """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first.
-
-        It also wakes this server's workers for tasks that have become due, in case another server sweeps them.
-        """
+        """Also wakes this server's workers for tasks that have become due, in case another server sweeps them."""
         skipped = self._tasks_to_skip()
         skipped_applications = self._failing_applications.skipped()
         with reading() as tx:
@@ -77,7 +72,6 @@ class BatchSelector:
         return Batch(due, more=reached_a_limit or len(selected) < len(waiting))
 
     def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
-        """Splits a batch so that rows that failed before are tried separately, after the others."""
         healthy: list[DueTask] = []
         failed_by_application: dict[str, list[DueTask]] = defaultdict(list)
         for task in due:

@@ -13,12 +13,11 @@ from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH
 from tasks_app.models import TaskSequence
 from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 
-_PLACES_CHECKED = 500  # from the front of a sequence, in one recheck
+_PLACES_CHECKED = 500
 _failing: FailureBackoff[str] = FailureBackoff("sequence")
 
 
 def recheck_sequences() -> int:
-    """Rechecks one batch of the sequences that are due, and returns how many. One that fails is skipped for a while."""
     recheck_expected.clear()
     with reading() as tx:
         if not tx.has_due("orbit_sequence", "recheck_at"):

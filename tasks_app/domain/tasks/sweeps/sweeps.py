@@ -36,18 +36,16 @@ class Swept:
 
 
 def sweep_due(load: Load = UNLOADED) -> Swept:
-    """Processes one batch of tasks whose `wake_at` has passed."""
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
     changed = run_isolating_failures(_sweep_batch, due, _selector)
     if not more:
-        _selector.stop_skipping_busy_tasks()  # Nothing else is due, so the next sweep can return to them.
+        _selector.stop_skipping_busy_tasks()
     return Swept(len(due), changed, more)
 
 
 def next_due_at() -> float:
-    """Returns the monotonic time at which a task that the last sweep saw becomes due, or infinity."""
     return _selector.next_due_at
 
 
@@ -61,8 +59,6 @@ def next_sweep_sql(tx: Tx) -> str:
 
 
 def _sweep_batch(due: Sequence[DueTask]) -> int:
-    """Applies the due transitions in one transaction, and returns how many tasks changed."""
-
     def run(tx: Tx) -> tuple[int, list[DueTask]]:
         rows = lock(tx, [task.task_id for task in due], skip_locked=True)
         busy = [task for task in due if task.task_id not in rows]

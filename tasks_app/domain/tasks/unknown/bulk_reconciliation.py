@@ -23,10 +23,7 @@ REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; 
 def resolve(
     principal: Principal, task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor
 ) -> None:
-    """Resolves one task of a selection. Idempotent, so that an interrupted run can be repeated.
-
-    Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
-    """
+    """Resolves one task of a selection. Idempotent, so that an interrupted run can be repeated."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
     principal.require_queue(task.queue_id)
@@ -62,7 +59,6 @@ def _has_reported_success(task: Task) -> bool:
 
 
 def _is_repeat(task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor) -> bool:
-    """Whether the actor has made this decision about this revision already, in any request."""
     entries = AuditEntry.objects.filter(object_id=task_id, action__startswith=RECONCILE, revision_before=revision)
     ours = (actor.kind, actor.name, reason, decision.value)
     return any(

@@ -26,7 +26,7 @@ from tasks_app.rules.endings import ATTEMPT_TIMEOUT
 from tasks_app.states import AttemptState, Steps
 
 PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.
-READ_TASKS: Final = 2000  # per query
+READ_TASKS: Final = 2000
 
 
 class Cause(StrEnum):
@@ -38,8 +38,6 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class UnknownTask:
-    """An UNKNOWN task, with what its last attempt tells about the cause."""
-
     task_id: str
     revision: int
     namespace_id: str
@@ -47,12 +45,12 @@ class UnknownTask:
     handler: str
     error_code: str | None
     has_open_step: bool
-    since: int  # when it became UNKNOWN
+    since: int
     cause: Cause
     session_id: str | None
     worker_name: str | None
     needs_person_since: int | None  # None while workers are asked about the outcome
-    loss_code: str | None  # from a worker that reported the attempt as lost
+    loss_code: str | None
     loss_message: str | None  # None for a sensitive task
 
     @property
@@ -61,7 +59,6 @@ class UnknownTask:
 
     @property
     def incident_id(self) -> str:
-        """The ID that the task shares with the others of its incident. `Cause` says what they have in common."""
         if self.cause is Cause.WORKER_LOST:
             origin = self.session_id
         elif self.cause is Cause.RESTORED:
@@ -88,12 +85,10 @@ class Incident:
 
     @property
     def workers(self) -> dict[str, str]:
-        """The workers' names, by session id."""
         return {task.session_id: task.worker_name or task.session_id for task in self.tasks if task.session_id}
 
     @property
     def by_handler(self) -> dict[str, list[UnknownTask]]:
-        """The tasks by handler name, with the largest group first."""
         groups: dict[str, list[UnknownTask]] = defaultdict(list)
         for task in self.tasks:
             groups[task.handler].append(task)
@@ -101,7 +96,6 @@ class Incident:
 
 
 def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
-    """Returns every incident of these namespaces, oldest first."""
     groups: dict[str, list[UnknownTask]] = defaultdict(list)
     for namespace_id in namespace_ids:
         for task in unknown_tasks(namespace_id):
@@ -113,11 +107,10 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
     """Yields a namespace's UNKNOWN tasks in the order of their IDs, beginning after the ID `after`.
 
-    The default, "", sorts before every ID. With None, nothing is yielded.
+    With None, nothing is yielded.
     """
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
     unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
-    # `starts` is the relation from a task to its attempts.
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]

@@ -24,7 +24,6 @@ from tasks_app.rules.attempt_items import error_json
 from tasks_app.states import Action, EventType, StepState, TaskState
 
 RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
-# The actions in the audit log. That of a decision ends in its name, as in `task.reconcile_retry`.
 RECONCILE = "task.reconcile"
 CORRECT_STEP = "task.correct-step"
 
@@ -39,8 +38,8 @@ class Decision(Enum):
 class Source(Enum):
     """How a decision was made without an operator."""
 
-    INQUIRY = "INQUIRY"  # A worker has checked the outcome.
-    LATE_RESULT = "LATE_RESULT"  # The attempt has reported a success after its lease expired.
+    INQUIRY = "INQUIRY"
+    LATE_RESULT = "LATE_RESULT"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +54,7 @@ class Verdict:
     result: str | None = None
     error: tuple[str, str, str | None] | None = None
     step: str | None = None
-    source: Source | None = None  # None: an operator has decided
+    source: Source | None = None
     # The final state that the task would have reached, had Orbit not first asked whether its work was committed. If it
     # is set, the task gets this state, and `decision` only appears in the event and the audit log.
     ending: TaskState | None = None
@@ -70,7 +69,7 @@ def reconcile(
     actor: Actor,
     check: Callable[[], None] | None = None,
 ) -> TaskRow:
-    """Resolves an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
+    """Resolves an UNKNOWN task.
 
     `check` runs under the task's lock, and raises to refuse the decision.
     """
@@ -140,7 +139,6 @@ def _require_open_step(principal: Principal, task_id: str, name: str | None) -> 
 
 
 def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
-    """Returns the new state and the columns that change with it. Resolves any open step."""
     if verdict.ending is not None:
         return verdict.ending, {}
     if verdict.decision is Decision.FAILED:
@@ -164,7 +162,7 @@ def _outcome_of_rerun(
     is_automatic = verdict.source is not None
     had_open_step = bool(step_changes)
     if row.cancel_requested_at is not None or is_being_canceled(row):
-        return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
+        return TaskState.CANCELED, changes
     if row.is_debounced and Task.objects.filter(pk=row.task_id, superseded_by__isnull=False).exists():
         return TaskState.CANCELED, changes
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
@@ -176,7 +174,7 @@ def _outcome_of_rerun(
     changes["available_at"] = ledger.tx.now_us
     if had_open_step:  # The interrupted attempt does not count against the retry policy.
         changes["max_attempts"] = row.max_attempts + 1
-    else:  # The task gets at least one more attempt.
+    else:
         changes["max_attempts"] = max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):
         changes["deadline_at"] = None
@@ -184,7 +182,6 @@ def _outcome_of_rerun(
 
 
 def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
-    """Records the open step as done (CONTINUE) or undone (RETRY). Returns the task's columns that change."""
     step = steps.open_step(row.task_id)
     if step is None:
         return {}
@@ -227,8 +224,6 @@ def correct_step(
 
     The task must be a dead letter, whose steps no worker reads. A result that a worker reported cannot be changed.
     `revision` and `corrections` are what the operator saw.
-
-    Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
 
     def run(tx: Tx) -> TaskRow:
@@ -241,7 +236,7 @@ def correct_step(
         if step is None or step.state != StepState.DONE or step.decided_by is None:
             raise FailedPrecondition("only a step result that an operator entered can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
-            return row  # This correction has been made already.
+            return row
         if count_corrections(task_id) != corrections:
             raise RevisionConflict("another operator has corrected a step of the task")
         _set_result(task_steps, name, result, actor.name)

@@ -1,6 +1,6 @@
 """Finds the blockers, which a large cancel must end last.
 
-They are running tasks, tasks that have a resource key's permit, and tasks with followers (later tasks) in a sequence.
+They are running tasks, tasks that have a resource key's permit, and tasks with later ones in their sequence.
 """
 
 from collections.abc import Collection, Sequence
@@ -46,7 +46,6 @@ def defer_blockers(
 
 
 def _parents_among(tx: Tx, rows: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks that have children of their own, or may have inherited some."""
     parents = _with_children(tx, {row.task_id for row in rows if row.attempts})
     replays = [row for row in rows if row.replayed_from]
     original_ids = {task_id for row in replays for task_id in (row.replayed_from, row.first_task_id) if task_id}
@@ -56,7 +55,6 @@ def _parents_among(tx: Tx, rows: Sequence[TaskRow]) -> set[str]:
 
 
 def _with_children(tx: Tx, task_ids: Collection[str]) -> set[str]:
-    """Returns those of the tasks that have children. It reads one link of each, however many there are."""
     if not task_ids:
         return set()
     seek = f"SELECT parent_id FROM orbit_child{tx.dialect.force_index('child_of_parent')} WHERE parent_id = %s LIMIT 1"

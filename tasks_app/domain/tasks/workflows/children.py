@@ -23,9 +23,9 @@ from tasks_app.domain.tasks.workflows import waits
 from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 
-SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
+SWEEP_ROWS = 20_000
 HINT_BATCH_SECONDS = 0.05  # between two checks of hints, so that a stream of them is checked in batches
-FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
+FLOW_HANDLER = "orbit.flow"
 _HINTS_MAX = 10_000  # further ones are left to the sweep
 
 
@@ -36,11 +36,10 @@ class ParentWaker:
         self.wakeup = threading.Event()
         self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
         self._is_listening = False
-        self._next_check_at = 0.0  # in monotonic seconds
-        self._after = ""  # the ID of the child after which the sweep continues; "" starts from the beginning
+        self._next_check_at = 0.0
+        self._after = ""
 
     def step(self) -> None:
-        """Checks the parents that hints have named, and the sweep's next batch, each in a transaction of its own."""
         if not self._is_listening:
             self._is_listening = True
             subscribe(self._on_hint)
@@ -56,22 +55,19 @@ class ParentWaker:
 
     def _on_hint(self, hint: Hint) -> None:
         if hint.kind is HintKind.CHILD_ENDED:
-            self._hinted.append(hint.task_id)  # In this kind of hint, `task_id` is the parent.
+            self._hinted.append(hint.task_id)
             self.wakeup.set()
 
     def _from_hints(self) -> list[str]:
-        """Returns the hinted parents whose watched child has ended."""
         if not self._hinted:
             return []
         time.sleep(max(0.0, self._next_check_at - time.monotonic()))
         self._next_check_at = time.monotonic() + HINT_BATCH_SECONDS
         hinted = sorted({self._hinted.popleft() for _ in range(len(self._hinted))})
-        # A wait without a `child_id` is not a wait for children, or is over.
         rows = _watched(f"child_id IS NOT NULL AND task_id IN ({dialect.placeholders(hinted)})", hinted)
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
 
     def _overdue(self) -> list[str]:
-        """Reads the sweep's next batch of waiting parents, and returns those whose watched child has ended."""
         rows = _watched(f"child_id > %s ORDER BY child_id LIMIT {SWEEP_ROWS}", [self._after])
         self._after = max(child_id for _, child_id, _ in rows) if len(rows) == SWEEP_ROWS else ""
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
@@ -97,7 +93,7 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
     if row is None:
         return
     ledger = Ledger(tx)
-    wait = waits.current(row)  # None if the parent is no longer suspended
+    wait = waits.current(row)
     next_child_id = None
     if wait is not None and wait.child_id is not None:
         next_child_id = waits.last_unfinished_child(tx, parent_id, up_to=wait.child_id)
@@ -109,7 +105,6 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
 
 
 def is_flow(namespace_id: str, task_id: str) -> bool:
-    """Whether the task is a flow. Canceling one always cancels its children."""
     return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
 
 

@@ -22,21 +22,17 @@ _PARENTS_PER_QUERY: Final = 500
 class Unfinished(NamedTuple):
     cancelable: int
     unknown: int  # These stay unfinished after a cancel, until they are reconciled.
-    is_complete: bool  # False if the counts are lower bounds
+    is_complete: bool
 
 
 def child_counts(principal: Principal, task_id: str) -> dict[str, int]:
-    """Counts the direct children by outcome. Raises NotFound and PermissionDenied."""
-    reads.get(principal, task_id)  # only to check that the principal may see the task
+    reads.get(principal, task_id)
     with reading() as tx:
         return count_children(tx.rows, task_id)
 
 
 def count_unfinished(task_id: str) -> Unfinished:
-    """Counts children, their children and so on, including those below a finished task.
-
-    If the limit cuts a query short, it has counted the newer tasks.
-    """
+    """Counts children, their children and so on, including those below a finished task."""
     states: Counter[str] = Counter()
     parents, queries = [task_id], 0
     canceled_unknown = 0  # Another cancel would not change these.

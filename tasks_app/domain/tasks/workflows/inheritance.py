@@ -77,7 +77,7 @@ class Records:
         self.unsaved = _interrupted_gathers(task_id, self.all)
         self.all += self.unsaved
         self._entries = step_records.decode(self.all)
-        self._waits_by_signal: dict[str, list[Entry]] = {}  # those that have ended
+        self._waits_by_signal: dict[str, list[Entry]] = {}
         for entry in self._entries:
             if entry.last is None:
                 continue
@@ -85,7 +85,6 @@ class Records:
                 self._waits_by_signal.setdefault(name, []).append(entry)
 
     def inherited(self, edits: Edits) -> list[Step]:
-        """Returns the records that a replay keeps unchanged. Raises FailedPrecondition if the signal is unknown."""
         signal = None if edits.signal is None else edits.signal.name
         discarded = self.repeatable(after_signal=signal) if edits.rerun_repeatable else []
         if signal is not None:
@@ -96,11 +95,10 @@ class Records:
                     discarded.append(wait.last)
         if edits != NO_EDITS:  # Other input may lead to other children, so the replay need not ask for these again.
             discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
-        discarded_names = {step.name for step in discarded if step.begun_at is None}  # never a once-only step
+        discarded_names = {step.name for step in discarded if step.begun_at is None}
         return [step for step in self.all if step.name not in discarded_names]
 
     def signals(self) -> dict[str, str | None]:
-        """Returns the payload of each received signal by name, and None for each signal whose wait timed out."""
         payloads: dict[str, str | None] = {}
         for name in sorted(self._waits_by_signal, key=self.number_of_signal):
             ending = self._ended_waits(name)[0].last
@@ -114,8 +112,7 @@ class Records:
         return [step for step in self.all if step.begun_at is not None]
 
     def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
-        """Returns the steps that the handler allows to run twice. Waits and gathers are not among them."""
-        after_number = 0 if after_signal is None else self.number_of_signal(after_signal)  # Numbers begin at 1.
+        after_number = 0 if after_signal is None else self.number_of_signal(after_signal)
         handler_steps = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
         return [step for step in handler_steps if step.begun_at is None and step.number > after_number]
 
@@ -124,7 +121,6 @@ class Records:
         return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
 
     def number_of_signal(self, name: str) -> int:
-        """Returns the signal's position among the records, or that of its wait's timeout if that came first."""
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
     def _ended_waits(self, name: str) -> list[Entry]:
@@ -155,7 +151,7 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     receipts = IdempotencyRecord.objects.filter(
         namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
         operation=Operation.TASK_SUBMIT,
-        idempotency_key__range=(prefix, f"{prefix}~"),  # the keys with this prefix; "~" sorts after their characters
+        idempotency_key__range=(prefix, f"{prefix}~"),
     )
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
     results = {step.name: step.result or "null" for step in recorded}
@@ -200,7 +196,6 @@ def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[
 
 
 def has_entered_result(task_id: str) -> bool:
-    """Whether an operator has entered or corrected the result of one of the task's steps."""
     return Step.objects.filter(task_id=task_id, state=StepState.DONE, decided_by__isnull=False).exists()
 
 
@@ -212,7 +207,6 @@ def replay_steps_status(source_id: str, edits: Edits) -> Steps:
 
 
 def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
-    """Stores the inherited records and the corrected signal. Raises FailedPrecondition if they exceed the limit."""
     records = Records(source_id)
     copies = _records_for_replay(source_id, records, edits)
     if any(not step.step_id for step in copies):  # These were not counted toward the original's limits.

@@ -27,9 +27,6 @@ def signal(
     """Records a signal. Repeating the idempotency key has no effect. `payload` is JSON text.
 
     The signal of a task that was replayed goes to its latest replay.
-
-    Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was sent with another key) and
-    FailedPrecondition (the task has ended, or has reached a limit on signals).
     """
     content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
@@ -64,8 +61,7 @@ def signal(
         has_recorded = True
         crash_points.point("signal.before_commit")
 
-    # `run` is repeated if a concurrent call inserts the same key, or if the outcome of COMMIT is unknown. That is safe,
-    # because it changes nothing once it finds the idempotency record.
+    # Repeating `run` is safe, because it changes nothing once it finds the idempotency record.
     run_insert_transaction(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
     crash_points.point("signal.committed")
     if has_recorded:
@@ -86,7 +82,6 @@ def _was_discarded(record: IdempotencyRecord, task_id: str, name: str) -> bool:
 
 
 def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: bytes) -> bool:
-    """Whether the key was used for this signal before. Raises PermissionDenied, IdempotencyConflict."""
     if record is None:
         return False
     caller.require_queue(record.queue_id or "")
@@ -96,7 +91,6 @@ def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: byte
 
 
 def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
-    """Stores the signal among the steps of a locked task, and wakes the task if it waits for this signal."""
     if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step_name = SIGNAL_PREFIX + name

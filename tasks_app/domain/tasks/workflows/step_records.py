@@ -38,7 +38,7 @@ _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[
 _OLD_DEADLINE: Final = re.compile(r'\{"until": ?"[0-9T:.-]{26}(?P<offset>-00:0[01])"\}')
 # A gather's `parent` is a task ID, optionally followed by up to four words that are a fingerprint of the children.
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
-_GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step [0-9a-f]+)?")  # of an unnamed gather
+_GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step [0-9a-f]+)?")
 _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
 _GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
 _LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")
@@ -46,7 +46,7 @@ _BRANCH_CHILD: Final = re.compile(r"child [0-9a-f]{16} of a branch")
 _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
 _SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
-_ID_DIGITS: Final = 32  # the length of a task ID in hexadecimal
+_ID_DIGITS: Final = 32
 
 
 class Kind(Enum):
@@ -84,7 +84,7 @@ def wait_kind_of_old_worker(result: str | None) -> str | None:
 def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
     """Return all steps, waits and signals of a task in the order of their records.
 
-    The limits on steps keep the list short. `awaited_signals` names the signals that the task is waiting for now.
+    `awaited_signals` names the signals that the task is waiting for now.
     """
     if not task.steps:
         return []
@@ -110,7 +110,6 @@ def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list
     records = {step.name: step for step in steps}
     handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
     all_entries = [_entry(step, records, awaited_signals) for step in handler_records]
-    # A record that ends another entry is no entry of its own.
     endings = {entry.last.name for entry in all_entries if entry.last is not None and entry.last is not entry.first}
     return [entry for entry in all_entries if entry.first.name not in endings]
 
@@ -195,7 +194,6 @@ def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step])
     parent = _PARENT.fullmatch(members["parent"])
     if parent is None:
         return None
-    # `children` is the base64 of the children's IDs, joined as bytes.
     digits = b64decode(members["children"], validate=True).hex()
     return Entry(
         Kind.GATHER,
@@ -209,7 +207,6 @@ def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step])
 
 
 def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
-    """Return the entry of a repeated wait or of one for several signals, or None if the result has another form."""
     match json.loads(step.result or "null", parse_int=float):
         case {"signals": [_, *_] as names, "until": str() | None as text}:
             signals = tuple(map(str, names))
@@ -228,13 +225,12 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
 
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
-    """Return the result as a dict of strings if it may be that of a sleep, signal wait or gather, or else {}."""
-    if step.begun_at is not None:  # Only a handler's own step that must not run twice has `begun_at`.
+    if step.begun_at is not None:
         return {}
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
         return {}
-    if f"result of step {_digest(step.name)}" in records:  # The SDK has marked it as a step's own result.
+    if f"result of step {_digest(step.name)}" in records:
         return {}
     members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
     return members if all(isinstance(value, str) for value in members.values()) else {}

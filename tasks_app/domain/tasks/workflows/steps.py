@@ -36,7 +36,7 @@ from tasks_app.states import EventType, Steps, StepState
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
 _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
-_ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
+_ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX
 _OUTCOMES_SUFFIX = ":ended"  # of the step in which the SDK keeps a copy of the outcomes of a gather's children
 FINISHED = (StepState.DONE, StepState.SIGNAL)
 FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
@@ -86,7 +86,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
         except StepRefused as refused:
             results.append(Result(item.ref.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
-        if may_be_repeat:  # The worker must not run the step, and the task becomes UNKNOWN below.
+        if may_be_repeat:
             in_doubt.add(row.task_id)
             results.append(Result(item.ref.attempt_id, Answer.LOST))
         else:  # The answer tells of a cancel, because the message `cancel` may arrive after the next step has begun.
@@ -111,14 +111,12 @@ def _make_unknown(ledger: Ledger, rows: Sequence[TaskRow]) -> None:
 
 @dataclass(slots=True)
 class _Step:
-    """A row of `orbit_step`."""
-
     task_id: str
     name: str
     step_id: str
-    number: int  # its position among the task's steps, from 1
+    number: int
     state: str
-    size: int = 0  # of the result, in bytes
+    size: int = 0
     result: str | None = None
     attempt: int = 0
     begun_at: int | None = None  # only for a once-only step
@@ -140,16 +138,15 @@ class TaskSteps:
     tx: Tx
     row: TaskRow
     steps: dict[str, _Step] = field(default_factory=dict)
-    counts: Counter[str] = field(default_factory=Counter)  # by state
+    counts: Counter[str] = field(default_factory=Counter)
     sizes: Counter[str] = field(default_factory=Counter)  # bytes of results, by state
     last_number: int = 0
-    changed: set[str] = field(default_factory=set)  # the names of the steps to write
+    changed: set[str] = field(default_factory=set)
     copies: list[_Step] | None = None  # the cache of `_outcome_copies`; loaded only at a limit
 
     def report(self, item: StepItem) -> Answer:
-        """Applies a worker's report: RECORDED or ALREADY. Raises StepRefused."""
         step = self.steps.get(item.name)
-        before = StepState.UNDONE if step is None else step.state  # A step without a row counts as not done.
+        before = StepState.UNDONE if step is None else step.state
         after = StepState.OPEN if item.event is StepEvent.BEGUN else StepState(item.event.value)
         result = (item.result or "null") if item.event is StepEvent.DONE else None
         if step is not None and (step.state, step.result, step.attempt) == (after, result, self.row.attempts):
@@ -175,11 +172,10 @@ class TaskSteps:
         return is_first_start and self.row.may_have_run
 
     def put(self, name: str, state: StepState, result: str | None) -> _Step:
-        """Adds or changes a step. Raises StepRefused at a limit."""
         step, now_us = self.steps.get(name), self.tx.now_us
         size = result_bytes(result)
         is_new = step is None or step.state == StepState.UNDONE
-        added_bytes = size if step is None else max(0, size - step.size)  # A correction replaces the old result.
+        added_bytes = size if step is None else max(0, size - step.size)
         if state in (StepState.OPEN, StepState.DONE):
             is_outcome_copy = name.endswith(_OUTCOMES_SUFFIX)
             if not is_outcome_copy:  # One copy does not displace another (see `_make_room`).
@@ -242,7 +238,7 @@ class TaskSteps:
         return self.copies
 
     def _require_budget(self, added_bytes: int, *, is_new: bool) -> None:
-        """Enforces the limits on steps. Signals are excluded: other clients send them, and `signals.py` limits them."""
+        """Signals do not count, because other clients send them. They have their own limits."""
         if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
             raise StepRefused(LIMIT, f"a task can have at most {STEPS_MAX} steps")
         if self.sizes[StepState.DONE] + added_bytes > STEP_RESULTS_BYTES_MAX:
@@ -250,7 +246,6 @@ class TaskSteps:
             raise StepRefused(LIMIT, message)
 
     def _require_room_in_frame(self, added_bytes: int) -> None:
-        """Raises StepRefused unless all steps and signals would still fit into one message to a worker."""
         # The names are read only if the longest possible ones would fill the frame.
         upper_bound = self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total()
         if not added_bytes or upper_bound + added_bytes <= STEPS_BYTES_MAX:
@@ -272,7 +267,6 @@ def _has_failure(copy: _Step) -> bool:
 
 
 def result_bytes(result: str | None) -> int:
-    """Returns the size of a step's result as the limits count it. A null result takes no room."""
     return 0 if result is None or result == "null" else len(result.encode())
 
 
@@ -294,7 +288,6 @@ def bytes_of_signals(tx: Tx, task_id: str) -> int:
 
 
 def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, TaskSteps]:
-    """Returns a `TaskSteps` for each locked task, with the steps in `names` loaded."""
     by_task = {row.task_id: TaskSteps(tx, row) for row in rows}
     if not by_task:
         return by_task
@@ -360,7 +353,7 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
         " AND other.handler_version = one.handler_version AND other.with_steps = %s WHERE one.handler_ref = %s"
     )
     variants = tx.rows(find, [with_steps, handler_ref])
-    if not variants:  # rare: normally the first worker that supports steps has created it
+    if not variants:
         insert = (
             "INSERT INTO orbit_handler (namespace_id, handler, handler_version, with_steps)"
             " SELECT namespace_id, handler, handler_version, %s FROM orbit_handler WHERE handler_ref = %s",
@@ -371,11 +364,7 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
     return int(variants[0][0])
 
 
-# -- reading
-
-
 def of_task(principal: Principal, task_id: str) -> list[Step]:
-    """Returns all steps of a task in the order of their first record. Raises NotFound and PermissionDenied."""
     require_own(principal, task_id)
     records = list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
     if records and Task.objects.filter(task_id=task_id, is_sensitive=True).exists():
@@ -396,7 +385,6 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     exceeding = set()
     for task_id, size in sorted(sizes):
         session_id = sessions[task_id]
-        # The first task of a session always fits.
         if bytes_by_session[session_id] and bytes_by_session[session_id] + size > STEPS_BYTES_MAX:
             exceeding.add(task_id)
         else:
@@ -405,7 +393,6 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
 
 
 def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
-    """Returns the steps that a starting attempt receives, in order, by task."""
     found: dict[str, tuple[RecordedStep, ...]] = {}
     columns = "task_id, name, state, result, wait_kind"
     sql = f"SELECT {columns} {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number"
@@ -427,7 +414,6 @@ def open_step(task_id: str) -> Step | None:
 
 
 def open_step_as_details(task_id: str) -> str | None:
-    """Returns which step is open and since when, as JSON text for `error.details`."""
     step = open_step(task_id)
     if step is None or step.begun_at is None:
         return None

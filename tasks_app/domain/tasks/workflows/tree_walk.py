@@ -29,19 +29,15 @@ from tasks_app.shared.child_counts import with_continued_originals
 from tasks_app.states import FINAL_STATES
 
 _COLUMNS: Final = f"t.task_id, t.queue_id, t.state, t.replayed_as, t.superseded_by, {MERGE_ID_SQL}"
-_WITHDRAWALS_MAX: Final = 200  # in one transaction
+_WITHDRAWALS_MAX: Final = 200
 
 
 class Root(NamedTuple):
-    """How to walk below a task that a cancel names."""
-
     follows_replays: bool  # The replay of a descendant is one level below its original.
     tags: tuple[str, ...]  # The cancel also means every call with one of these.
 
 
 class Member(NamedTuple):
-    """A descendant of a root, as it was read without a lock."""
-
     task_id: str
     queue_id: str
     state: str
@@ -60,7 +56,6 @@ def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
 
 
 def take_remainder(root_id: str, root: Root) -> list[str]:
-    """Removes and returns the oldest batch of the root's remainder. It is empty if there is none."""
     remainders = CancelRemainder.objects.filter(root_id=root_id, follows_replays=root.follows_replays)
     oldest = remainders.order_by("pk").first()
     if oldest is None:
@@ -85,7 +80,6 @@ class TreeWalk:
         return self._descend(parents, by_id, set(canceled_root_ids), is_whole=True)
 
     def generations_from(self, task_ids: Sequence[str]) -> Iterator[list[Member]]:
-        """Yields these descendants of the walk's only root, and then their descendants."""
         (root_id,) = self._roots
         return self._descend({}, dict.fromkeys(task_ids, root_id), set(), is_whole=False)
 
@@ -140,7 +134,6 @@ class TreeWalk:
                 by_id, has_met_ended_task = self._relinked(seen), False
 
     def _continued_originals(self) -> dict[str, str]:
-        """Returns the originals from which the roots have inherited children, which are still linked to those."""
         originals: dict[str, str] = {}
         for batch in in_batches([task_id for task_id, root in self._roots.items() if root.follows_replays]):
             replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)

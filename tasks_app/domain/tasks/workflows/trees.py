@@ -34,8 +34,8 @@ from tasks_app.errors import FailedPrecondition, OrbitError
 from tasks_app.models import Child, Event, Task
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 
-BATCH_TASKS_MAX: Final = 200  # in one transaction
-REFUSED_IDS_MAX: Final = 500  # in one response
+BATCH_TASKS_MAX: Final = 200
+REFUSED_IDS_MAX: Final = 500
 _TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later children are canceled on arrival
 
 
@@ -48,8 +48,6 @@ class Scope(Enum):
 
 
 class Outcome(Enum):
-    """What a cancel did to the task that it names."""
-
     CANCELED = auto()
     REQUESTED = auto()  # Its worker was asked to stop, or its outcome is unknown.
     SKIPPED = auto()  # It is not in a state that can be canceled, the principal cannot see it, or it was spared.
@@ -81,11 +79,9 @@ class Cancel:
 
 @dataclass(slots=True)
 class Cancellations:
-    """The results of canceling several roots."""
-
-    outcomes: dict[str, Outcome] = field(default_factory=dict)  # by task ID, in the order of the request
-    errors: dict[str, OrbitError] = field(default_factory=dict)  # why a task was skipped
-    descendants: int = 0  # the number of descendants that were canceled or asked to stop
+    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    errors: dict[str, OrbitError] = field(default_factory=dict)
+    descendants: int = 0
     refused: dict[str, set[str]] = field(default_factory=dict)  # by root: its unfinished descendants outside the scope
     spared: set[str] = field(default_factory=set)  # the roots that were left alone, together with their descendants
     too_late: dict[str, OrbitError] = field(default_factory=dict)  # the roots that had ended without being canceled
@@ -93,14 +89,12 @@ class Cancellations:
 
     @property
     def refused_ids(self) -> list[str]:
-        """The first of the descendants that stay unfinished because they are outside the principal's scope."""
         return sorted({task_id for task_ids in self.refused.values() for task_id in task_ids})[:REFUSED_IDS_MAX]
 
     def task_ids(self, outcome: Outcome) -> list[str]:
         return [task_id for task_id, its_outcome in self.outcomes.items() if its_outcome is outcome]
 
     def leading(self, task_ids: Sequence[str]) -> list[str]:
-        """Returns the tasks at the start of the list that were handled, up to the first UNFINISHED or unreached one."""
         return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
 
     def update(self, later: Cancellations) -> None:
@@ -115,10 +109,6 @@ class Cancellations:
 
 
 def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> Cancellations:
-    """Cancels a task. Idempotent.
-
-    Raises, before any change, NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
-    """
     done = cancel_tasks(principal, {task_id: cancel})
     if task_id in done.errors:
         raise done.errors[task_id]
@@ -159,10 +149,7 @@ def cancel_tasks(
 
 
 def _replay_chains(principal: Principal, cancels: Mapping[str, Cancel]) -> dict[str, list[str]]:
-    """Returns each named task that was replayed, followed by its replays.
-
-    A task whose revision does not match is left out, so that the check under its lock refuses the cancel.
-    """
+    """A task whose revision does not match is left out, so that the check under its lock refuses the cancel."""
     replayed = []
     for batch in in_batches([task_id for task_id, cancel in cancels.items() if not cancel.spares_root]):
         rows = with_ids(Task, batch).filter(replayed_as__isnull=False).values_list("pk", "namespace_id", "revision")
@@ -185,7 +172,7 @@ def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: 
         return done
     final = {task_id: cancels[task_id] for task_id in deferred if cancels[task_id].is_final}
     second_pass = _Pass(principal, final, is_first=False)
-    done.update(second_pass.run(is_over=lambda: False))  # This pass has no time limit.
+    done.update(second_pass.run(is_over=lambda: False))
     return done
 
 
@@ -205,7 +192,7 @@ class _Pass:
         self._principal = principal
         self._cancels = cancels
         self._is_first = is_first
-        self._canceled_ids: set[str] = set()  # the roots that have ended as CANCELED
+        self._canceled_ids: set[str] = set()
 
     def run(self, is_over: Callable[[], bool]) -> Cancellations:
         done = Cancellations()
@@ -261,7 +248,6 @@ class _Pass:
         return True
 
     def _cancelable(self, generation: Sequence[Member], done: Cancellations) -> list[Member]:
-        """Returns the members that the principal can cancel, and notes the others in `done`."""
         cancelable = []
         for member in generation:
             if member.state in CANCELABLE or (member.state == TaskState.CANCELED and member.superseded_by is None):
@@ -326,7 +312,6 @@ class _Pass:
         return wanted.intersection(calls_by_task).union(undoing)
 
     def _cancel_descendants(self, members: Sequence[Member], tx: Tx) -> Cancellations:
-        """Cancels a batch of descendants. The root of each one that is deferred gets the outcome DEFERRED."""
         ledger = Ledger(tx)
         root_ids = {member.task_id: member.root_id for member in members}
         locked = lock(tx, root_ids).values()
@@ -342,7 +327,6 @@ class _Pass:
     def _cancel_locked(
         self, ledger: Ledger, rows: Sequence[TaskRow], cancels: Mapping[str, Cancel]
     ) -> dict[str, Outcome]:
-        """Cancels the tasks, except that the first pass defers blockers."""
         blockers: set[str] = set()
         if self._is_first and not self._is_one_task():
             with_descendants = {row.task_id for row in rows if cancels[row.task_id].scope is not Scope.TASK}
@@ -357,7 +341,6 @@ class _Pass:
         return outcomes
 
     def _is_one_task(self) -> bool:
-        """Whether the whole cancel concerns a single task, so that the order cannot matter."""
         if len(self._cancels) != 1:
             return False
         (cancel,) = self._cancels.values()
@@ -365,7 +348,6 @@ class _Pass:
 
 
 def _check_root(row: TaskRow, cancel: Cancel) -> None:
-    """Raises FailedPrecondition or RevisionConflict if nothing in this task's tree may be canceled."""
     if row.state is TaskState.RUNNING and not cancel.stops_running:
         raise FailedPrecondition("the task has started since it was selected")
     is_tree_of_ended_task = cancel.covers_tree and cancel.revision is None and row.state in FINAL_STATES
@@ -383,7 +365,6 @@ def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
     elif row.state is not TaskState.CANCELED:
         return Outcome.SKIPPED
-    # `add_cancel` has updated the row. A running task is still RUNNING, because its worker must stop it.
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
 
 

@@ -122,11 +122,10 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
 
 
 def restart_interval_us(idle_restarts: int) -> int:
-    """Returns the minimum time between two starts of a task after this many starts without progress."""
     excess = idle_restarts - IDLE_RESTARTS_FREE
     if excess <= 0:
         return 0
-    doublings = min(excess - 1, 10)  # Ten doublings are already past the longest interval.
+    doublings = min(excess - 1, 10)
     return min(_FIRST_INTERVAL_US << doublings, _LONGEST_INTERVAL_US)
 
 
@@ -163,7 +162,7 @@ def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | Non
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
     next search can start here. The replay of a child has a newer ID, and becomes the watched child.
     """
-    join = tx.dialect.ordered_join  # one lookup per child
+    join = tx.dialect.ordered_join
     found = tx.row(
         f"SELECT c.child_id FROM orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
         " WHERE c.parent_id = %s AND c.child_id <= %s AND t.finished_at IS NULL ORDER BY c.child_id DESC LIMIT 1",

@@ -2,5 +2,5 @@
 
 A worker answers an inquiry with a *finding*, from a reconcile function or a completion record. An inquiry can be asked
 several times, and a `Call` identifies each time. It is open while it has a `due_at`. Its `ending` is the final state
-that the task was about to get when the inquiry was opened. `rules/inquiries.py` explains the kinds.
+that the task was about to get when the inquiry was opened.
 """

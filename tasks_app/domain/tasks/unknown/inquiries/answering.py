@@ -35,7 +35,7 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
     """Applies a worker's reply, if it belongs to an inquiry that is still open.
 
     The status is COMMITTED if the reply decided the task, RECORDED or INVALID if it did not, and LOST if the inquiry is
-    not open. Raises Unauthenticated and PermissionDenied.
+    not open.
     """
 
     def run(tx: Tx) -> Answered:
@@ -70,12 +70,12 @@ def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply
             return _record(tx, inquiry, reply)
         restarts = inquiry.ending is None and row.cancel_requested_at is None and not row.is_past_deadline(tx.now_us)
         if restarts and (_has_canceled_ancestor(row) or not _use_retry(inquiry)):
-            inquiry.due_at = None  # Stop asking, and leave the task to an operator.
+            inquiry.due_at = None
             return _record(tx, inquiry, reply)
     actor = Actor(ActorKind.CREDENTIAL, respondent.credential_id)
     try:
         decide(tx, row, _verdict(inquiry, reply, respondent.worker_name), actor)
-    except FailedPrecondition as step_limit:  # For example, the result exceeds the limits on steps.
+    except FailedPrecondition as step_limit:
         return _record(tx, inquiry, replace(reply, fault=step_limit))
     return Answered(Answer.COMMITTED, row)
 
@@ -113,7 +113,7 @@ def _has_canceled_ancestor(row: TaskRow) -> bool:
 def _use_retry(inquiry: Inquiry) -> bool:
     """Counts a restart of the task or step. Returns False if none is left."""
     retries: dict[str, int] = json.loads(inquiry.retries)
-    name = inquiry.step or ""  # The empty name stands for the task itself.
+    name = inquiry.step or ""
     used = retries.get(name, 0)
     if used >= INQUIRY_RETRIES_MAX:
         return False
@@ -132,7 +132,7 @@ def _record(tx: Tx, inquiry: Inquiry, reply: Reply) -> Answered:
     is_latest_call = inquiry.asked_at == to_datetime(reply.call.began_at)
     if inquiry.due_at is not None and is_latest_call:
         due_at = now + backoff(inquiry.asks)
-        if inquiry.finding == Finding.NOT_DONE:  # Ask again as soon as the same answer would be conclusive.
+        if inquiry.finding == Finding.NOT_DONE:
             due_at = min(due_at, inquiry.conclusive_at)
         inquiry.due_at = due_at
     inquiry.save()

@@ -26,18 +26,16 @@ _CANDIDATES = 16
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A leased inquiry, with what a worker needs to answer it."""
-
     call: Call
     kind: InquiryKind
-    about: Offer  # the task
-    attempt_id: str | None  # of the task's last attempt, if one is recorded
+    about: Offer
+    attempt_id: str | None
     step: str | None  # the name of the open step, if the question is about one
     step_call: str | None  # JSON text that the worker stored when that step began, for its reconcile function
 
 
 def take(respondent: Respondent) -> Question | None:
-    """Leases the inquiry that has been due longest, if any. Raises Unauthenticated and PermissionDenied."""
+    """Leases the inquiry that has been due longest, if any."""
     answerable = Q()
     for kind in InquiryKind:
         handler_refs = [ref for ref in respondent.handlers if respondent.supports(ref, kind)]
@@ -49,7 +47,7 @@ def take(respondent: Respondent) -> Question | None:
         for task_id in due.order_by("due_at").values_list("pk", flat=True)[:_CANDIDATES]:
             row = lock(tx, [task_id], skip_locked=True).get(task_id)
             still_due = Inquiry.objects.filter(answerable, pk=task_id, due_at__lte=tx.now_us)
-            if row is None:  # Another transaction has locked the task, or it no longer exists.
+            if row is None:
                 if not Task.objects.filter(pk=task_id).exists():
                     still_due.delete()  # A server of a release without inquiries has pruned the task.
                 continue
@@ -95,7 +93,7 @@ def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
     inquiry.asked_at = now
     give_up_at = inquiry.opened_at + timedelta(milliseconds=inquiry.after_ms, seconds=INQUIRY_SECONDS_MAX)
     if now >= give_up_at:
-        inquiry.due_at = None  # This is the last time that it is asked.
+        inquiry.due_at = None
     else:
         inquiry.due_at = now + max(timedelta(seconds=INQUIRY_LEASE_SECONDS), backoff(inquiry.asks))
     inquiry.save()

@@ -86,7 +86,6 @@ def accept_step(item: StepItem, worker: Starter) -> bool:
 
 
 def _lock_if_newest(tx: Tx, ref: AttemptRef) -> TaskRow | None:
-    """Locks the task, and returns it if this attempt started and the task has not been reserved since."""
     row = lock(tx, [ref.task_id]).get(ref.task_id)
     if row is None or (row.namespace_id, row.fencing_token) != (ref.namespace_id, ref.fencing_token):
         return None

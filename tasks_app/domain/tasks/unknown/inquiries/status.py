@@ -17,7 +17,6 @@ def needs_person(now_us: int) -> Q:
 
 
 def is_being_checked(task_id: str) -> bool:
-    """Whether workers are being asked about the task's outcome."""
     return Task.objects.filter(~needs_person(database_now_us()), pk=task_id).exists()
 
 

@@ -30,7 +30,7 @@ def close_some(subjects: Iterable[Subject]) -> None:
 
     A task whose final state was deferred until the inquiry gets that state. Any other is left to an operator.
     """
-    task_ids = chain.from_iterable(_task_ids(subject) for subject in subjects)  # read only as far as needed
+    task_ids = chain.from_iterable(_task_ids(subject) for subject in subjects)
     for task_id in islice(task_ids, BATCH_TASKS):
         run_idempotent_transaction(partial(_close, task_id=task_id))
 

@@ -67,11 +67,7 @@ elif IS_ORBIT_DJANGO:
     }
 elif QUEUE_APP == "orbit_sdk.contrib.celery":
     INSTALLED_APPS.append("orbit_sdk.contrib.django")
-    options = {
-        "CELERY_APP": "bench.compare.programs.project.celery",
-        "NODE": {"NAMESPACE": "celery"},  # The default namespace of a kept database may have another policy.
-        "POLICY": "STRICT",
-    }
+    options = {"CELERY_APP": "bench.compare.programs.project.celery", "NODE": {}}
     TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": options}}
 elif QUEUE_APP == "celery":
     INSTALLED_APPS.remove(QUEUE_APP)

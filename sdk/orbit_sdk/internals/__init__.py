@@ -1,4 +1,5 @@
-"""The private names of other libraries, in one module for each (docs/internals/patches.md). This is not an API.
+"""The undocumented names of other libraries, in one module for each (docs/internals/patches.md). This is not an API.
 
-Importing these modules needs only the standard library. Celery's names are in `contrib.celery.internals`.
+Each module lists its names in tables of `Names`, which are checked at startup. Importing one needs only the standard
+library.
 """

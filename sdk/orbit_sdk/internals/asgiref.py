@@ -1,4 +1,4 @@
-"""Everything that relies on names that asgiref does not document."""
+"""The undocumented names of asgiref."""
 
 import os
 from asyncio import AbstractEventLoop
@@ -10,7 +10,6 @@ from typing import Any
 
 from orbit_sdk.internals.checking import Names
 
-# The private names that this module uses. The SDK checks at startup that asgiref still has them.
 NAMES = (
     Names("asgiref.sync", ("ThreadSensitiveContext",)),
     Names("asgiref.sync:SyncToAsync", ("context_to_thread_executor", "thread_sensitive_context", "threadlocal")),
@@ -33,7 +32,7 @@ def is_called_from_a_loop() -> bool:
 
 @contextmanager
 def using_loop(loop: AbstractEventLoop | None) -> Iterator[None]:
-    """Make this thread's `async_to_sync` use the loop, if one is given. Afterwards, restore the thread's state."""
+    """Make this thread's `async_to_sync` use the loop, if one is given."""
     state = _thread_state()
     before = state.copy()
     try:
@@ -46,6 +45,5 @@ def using_loop(loop: AbstractEventLoop | None) -> Iterator[None]:
 
 
 def _thread_state() -> dict[str, Any]:
-    """Return asgiref's variables for this thread. Changes to the dictionary change them."""
     state: dict[str, Any] = vars(import_module("asgiref.sync").SyncToAsync.threadlocal)
     return state

@@ -18,22 +18,20 @@ ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
 
 
 class Names(NamedTuple):
-    """The attributes that the SDK needs of one module, class or object of a library."""
-
     owner: str  # "module" or "module:name"
     attributes: tuple[str, ...]
     instance: Callable[[Any], object] | None = None  # builds an instance, if only instances have the attributes
 
 
 def require(table: Iterable[Names]) -> None:
-    """Raise ConfigError if a name is missing. Use it for names without which this process cannot work."""
+    """Refuse to start if a name is missing."""
     problems = "; ".join(problems_in(table))
     if problems:
         raise ConfigError(f"orbit-sdk {VERSION} cannot start: {problems}. {ADVICE}")
 
 
 def expect(table: Iterable[Names]) -> None:
-    """Log a warning if a name is missing. Use it for names that this process may never use."""
+    """Only warn of a missing name, because this process may never use it."""
     warn("; ".join(problems_in(table)))
 
 
@@ -43,7 +41,6 @@ def warn(problems: str | None) -> None:
 
 
 def problems_in(table: Iterable[Names]) -> list[str]:
-    """Return a text for each row with missing names. It gives the library, its version and what it lacks."""
     problems = []
     for names in table:
         missing = _missing(names)
@@ -53,7 +50,6 @@ def problems_in(table: Iterable[Names]) -> list[str]:
 
 
 def _missing(names: Names) -> str:
-    """Describe what the owner lacks, or return an empty string."""
     path = names.owner.replace(":", ".")
     try:
         owner = pkgutil.resolve_name(names.owner)
@@ -65,7 +61,6 @@ def _missing(names: Names) -> str:
 
 
 def _library_of(owner: str) -> str:
-    """Return the name and version of the library that contains `owner`."""
     package = owner.replace(":", ".").partition(".")[0]
     if package in sys.stdlib_module_names:
         return f"Python {sys.version.split()[0]}"

@@ -1,8 +1,4 @@
-"""Everything that relies on names that Django does not document.
-
-Other modules call the small functions here instead of using those names. `NAMES` lists the names, so that a check can
-warn when a new version of Django has dropped one.
-"""
+"""The undocumented names of Django."""
 
 import sys
 from collections.abc import Callable, Iterable
@@ -22,10 +18,7 @@ _BACKEND_INTERFACE = (
     *("is_usable", "needs_rollback", "queries_log", "settings_dict", "validate_no_broken_transaction"),
     "wrap_database_errors",
 )
-# The attributes in which a connection tracks its transactions and wrappers. The functions below access them.
 _BOOKKEEPING = ("atomic_blocks", "commit_on_exit", "execute_wrappers", "run_on_commit", "savepoint_ids")
-# Each row has a module or class, the attributes that the SDK needs of it, and a function that builds an instance if
-# only instances have them.
 NAMES = (
     # The dummy backend is checked instead of the project's, because it imports no driver.
     Names("django.db.backends.dummy.base:DatabaseWrapper", _BACKEND_INTERFACE + _BOOKKEEPING, lambda kind: kind({})),
@@ -42,11 +35,7 @@ NAMES = (
 
 @cache
 def check_django() -> None:
-    """Warn, once for each process, if Django lacks one of the NAMES."""
     expect(NAMES)
-
-
-# -- Transactions
 
 
 def open_blocks(connection: Any) -> list[Any]:
@@ -55,7 +44,7 @@ def open_blocks(connection: Any) -> list[Any]:
 
 
 def has_test_case_block(blocks: Iterable[object]) -> bool:
-    """Return whether one of the atomic blocks is the one in which Django's `TestCase` wraps a test."""
+    """Whether one of the blocks is that in which `TestCase` wraps a test."""
     return any(getattr(block, "_from_testcase", False) for block in blocks)
 
 
@@ -64,10 +53,7 @@ def is_in_durable_block(connection: Any) -> bool:
 
 
 def runs_commit_hooks(connection: Any) -> bool:
-    """Return whether an `on_commit` callback that is registered now would be run.
-
-    It would not under manual transaction management, or in a `TestCase`, which never commits and may count the hooks.
-    """
+    """A callback would not run under manual transaction management, or in a `TestCase`, which may count the hooks."""
     if not connection.in_atomic_block:
         return bool(connection.get_autocommit())
     if not connection.commit_on_exit:  # The outermost block was entered with autocommit off.
@@ -76,12 +62,10 @@ def runs_commit_hooks(connection: Any) -> bool:
 
 
 def commit_hooks(connection: Any) -> list[Callable[[], object]]:
-    """Return the `on_commit` callbacks that wait for the current transaction, oldest first."""
     return [callback for _, callback, *_ in connection.run_on_commit]
 
 
 def take_commit_hooks(connection: Any, start: int) -> list[Callable[[], object]]:
-    """Remove and return the `on_commit` callbacks from this position on."""
     hooks = commit_hooks(connection)[start:]
     del connection.run_on_commit[start:]
     return hooks
@@ -97,14 +81,8 @@ def replace_savepoints(connection: Any, names: list[str | None]) -> None:
     connection.savepoint_ids = names
 
 
-# -- Connections and queries
-
-
 def add_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> None:
-    """Install an execute wrapper that, unlike one of `execute_wrapper()`, outlasts any `with` block.
-
-    Such a block removes the last wrapper when it ends, so this one goes first.
-    """
+    """Install a lasting wrapper. It goes first, because an `execute_wrapper()` block removes the last one."""
     if wrapper not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, wrapper)
 
@@ -115,10 +93,7 @@ def remove_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> N
 
 
 def take_pools() -> list[object]:
-    """Make Django forget its connection pools, and return them unclosed.
-
-    A forked child calls this, so that it does not take its parent's sessions from them.
-    """
+    """Make a forked child forget its parent's connection pools, and return them unclosed."""
     all_pools: list[object] = []
     for vendor in ("postgresql", "oracle"):
         wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)
@@ -133,11 +108,7 @@ def can_delete_in_sql(rows: Any, using: str) -> bool:
     return bool(import_module("django.db.models.deletion").Collector(using).can_fast_delete(rows))
 
 
-# -- Management commands
-
-
 def is_from_command_line(command: Any) -> bool:
-    """Return whether the command was started from a shell, and not by `call_command()`."""
     return bool(command._called_from_command_line)
 
 
@@ -150,11 +121,7 @@ def command_line() -> list[str]:
     return [sys.executable, *import_module("django.utils.autoreload").get_child_arguments()[1:]]
 
 
-# -- Tasks
-
-
 def admin_sites() -> list[Any]:
-    """Return every `AdminSite` that has been created so far."""
     # This name is not in NAMES, because checking it would import the admin in projects that do not use it.
     expect([Names("django.contrib.admin.sites", ("all_sites",))])
     return list(getattr(import_module("django.contrib.admin.sites"), "all_sites", ()))
@@ -169,14 +136,10 @@ def set_return_value(result: object, value: object) -> None:
 
 
 def run_immediately(backend: Any, result: object) -> None:
-    """Run a task as `ImmediateBackend.enqueue` does."""
     backend._execute_task(result)
 
 
 def convert_return_values(immediate: ModuleType, convert: Callable[..., object]) -> None:
-    """Replace the conversion of return values in `immediate`, the module of ImmediateBackend.
-
-    `convert` is called with Django's own conversion function and the value.
-    """
+    """Make ImmediateBackend's module call `convert` with Django's own conversion function and the return value."""
     if hasattr(immediate, "normalize_json"):
         vars(immediate).update(normalize_json=partial(convert, immediate.normalize_json))

@@ -8,7 +8,6 @@ from orbit_sdk.internals.checking import Names
 
 
 def names_in_use() -> Iterator[Names]:
-    """Yield the private names that the SDK needs of the optional libraries that this process uses."""
     if sys.modules.get("sentry_sdk"):
         yield from sentry.NAMES
     settings = getattr(sys.modules.get("django.conf"), "settings", None)

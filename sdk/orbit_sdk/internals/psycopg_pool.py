@@ -1,7 +1,4 @@
-"""Reads and replaces the health check of psycopg's connection pool, which is in the private attribute `_check`.
-
-The SDK replaces the check to give it a time limit. `NAMES` lets it verify at startup that the attribute still exists.
-"""
+"""Reaches the health check of psycopg's connection pool, which the SDK replaces to give it a time limit."""
 
 from collections.abc import Callable
 from typing import Any

@@ -8,5 +8,5 @@ NAMES = (Names("pymysql.connections:Connection", ("_sock",), lambda kind: kind(d
 
 
 def owner_of_descriptor(session: object) -> Any:
-    """Return the object with the `fileno()` of a driver's connection: PyMySQL's socket, or else the connection."""
+    """Return the object that has the `fileno()` of a driver's connection."""
     return getattr(session, "_sock", session)

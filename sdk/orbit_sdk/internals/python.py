@@ -1,9 +1,4 @@
-"""Everything that relies on names that the standard library does not document.
-
-A worker forks child processes, and must reset in each what it has inherited. It also runs the steps of the
-interpreter's exit itself. Python has no public API for either, so the worker calls the small functions here. The two
-tables list the private names, so that a check at startup can report those that a new Python has dropped.
-"""
+"""The undocumented names of the standard library, with which a worker resets forked children and exits."""
 
 import atexit
 import logging
@@ -15,8 +10,8 @@ from multiprocessing import process, resource_tracker, util
 
 from orbit_sdk.internals.checking import Names
 
-NEWEST_TESTED = (3, 15)  # the version of CPython
-# The private names that forking children from a template needs. Without them, the template refuses to start.
+NEWEST_TESTED = (3, 15)
+# Without these, the template refuses to start.
 FORK_NAMES = (
     Names("logging", ("_handlerList",)),
     Names("logging:FileHandler", ("_open",)),
@@ -24,7 +19,7 @@ FORK_NAMES = (
     Names("multiprocessing.util", ("_finalizer_registry", "_run_after_forkers", "Finalize")),
     Names("weakref:finalize", ("_registry", "_registered_with_atexit")),
 )
-# The private names that any worker may use. A missing one only causes a warning.
+# A missing one only causes a warning.
 WORKER_NAMES = (
     Names("atexit", ("_clear", "_run_exitfuncs")),
     Names("logging:root.manager", ("loggerDict",)),
@@ -37,7 +32,7 @@ WORKER_NAMES = (
 
 
 def untested_version() -> str | None:
-    """Return a warning if this Python is untested: its bytecode and frames may differ, though no name is missing."""
+    """Another Python's bytecode and frames may differ, although no name is missing."""
     if sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST_TESTED:
         return None
     running, newest = (".".join(map(str, version)) for version in (sys.version_info[:2], NEWEST_TESTED))
@@ -47,17 +42,13 @@ def untested_version() -> str | None:
     )
 
 
-# -- Starting a child
-
-
 def forget_children_and_finalizers() -> None:
     """Keep a forked process from ending its parent's children, and from deleting its temporary files."""
     process._children.clear()  # type: ignore[attr-defined]
     util._finalizer_registry.clear()  # type: ignore[attr-defined]
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
-    # weakref registers its `atexit` handler only once, and the child may drop that handler. Resetting the flag makes
-    # the next finalizer, such as that of a temporary folder, register it again.
+    # weakref registers its `atexit` handler only once, and the child may drop that handler.
     weakref.finalize._registered_with_atexit = False  # type: ignore[attr-defined]
 
 
@@ -66,18 +57,16 @@ def forget_atexit_handlers() -> None:
 
 
 def reopen_log_file(handler: logging.FileHandler) -> None:
-    """Reopen the handler's file, and close its previous stream."""
     if (previous := handler.setStream(handler._open())) is not None:
         previous.close()
 
 
 def run_fork_handlers() -> None:
-    """Run the after-fork handlers of `multiprocessing`, with which libraries like kombu drop inherited connections."""
+    """With these handlers, libraries like kombu drop inherited connections."""
     util._run_after_forkers()  # type: ignore[attr-defined]
 
 
 def child_handle_class() -> type:
-    """Return the class whose instances have the `pid` and the `returncode` of a child of `multiprocessing`."""
     from multiprocessing import popen_fork  # Windows cannot import it.
 
     return popen_fork.Popen
@@ -92,11 +81,8 @@ def is_importing_main_module() -> bool:
     return bool(getattr(process.current_process(), "_inheriting", False))
 
 
-# -- Exiting
-
-
 def add_finalizer(function: Callable[[], object]) -> None:
-    """Call `function` when the process exits. Unlike an `atexit` handler, it runs in every kind of child."""
+    """Unlike an `atexit` handler, a finalizer runs in every kind of child."""
     util.Finalize(None, function, exitpriority=0)
 
 
@@ -111,7 +97,7 @@ def before_joining_threads(function: Callable[[], object]) -> None:
 
 
 def join_threads() -> None:
-    """Do what the interpreter does first at exit: run threading's exit handlers, and wait for non-daemon threads."""
+    """Run threading's exit handlers, and wait for non-daemon threads."""
     threading._shutdown()  # type: ignore[attr-defined]
 
 
@@ -119,11 +105,8 @@ def run_atexit_handlers() -> None:
     atexit._run_exitfuncs()
 
 
-# -- Collections that other threads may change during an iteration
-
-
 def members_of[T](members: weakref.WeakSet[T]) -> list[T]:
-    """Return the set's live members. Iterating over the set itself fails if another thread changes it meanwhile."""
+    """Iterating over the set itself fails if another thread changes it meanwhile."""
     references = members.data.copy()  # type: ignore[attr-defined]
     return [member for reference in references if (member := reference()) is not None]
 

@@ -1,10 +1,7 @@
 """Keeps the values that apply to all the code that an attempt runs, including what it hands to thread pools.
 
-The worker calls `begin` for each attempt, which may set the *restore token*. After Orbit's database was restored from a
-backup, a task may run again and repeat its submissions. The submissions then carry the attempt's fencing token as their
-restore token, which tells Orbit that they may be repeats.
-
-Workflows, atomic tasks and sensitive tasks add the other values of `Scope` with `entered`.
+After a restore from a backup, a task may repeat its submissions. They then carry its fencing token as their restore
+token.
 """
 
 import concurrent.futures
@@ -16,26 +13,20 @@ from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
-# Tasks that are accepted later than this after a recovery get no restore token. Without a limit, a task that always
-# enqueues its own successor would pass the token on for ever.
+# Without a limit, a task that always enqueues its own successor would pass the restore token on for ever.
 RESTORE_DOUBT_SECONDS = 7 * 86_400
-# Fencing tokens are normally small counters. After a restore, `orbit_recover` raises them to the time of the recovery
-# in microseconds, which has this many digits. Such a token therefore shows that there was a recovery, and when.
+# A recovery raises fencing tokens from small counters to its own time in microseconds, which has this many digits.
 _RAISED_TOKEN_DIGITS = 16
 
 
 class Scope(NamedTuple):
-    """The values of the current attempt. Outside an attempt, all are None."""
-
-    restore_token: str | None = None  # for submissions, if the task may have made them before a restore
-    # In an atomic task or step, this is called with each SQL statement and its connection. It looks for writes that
-    # would escape the transaction.
+    restore_token: str | None = None
+    # Gets each connection and SQL statement of atomic work, to find writes that would escape its transaction.
     write_guard: Callable[[Any, str], None] | None = None
-    # In an atomic task or step, `publish` passes this a child's key and submission. It returns what `publish` returns,
-    # or None if the work has ended.
+    # In atomic work, `publish` passes this a child's key and submission. It returns None if the work has ended.
     defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
-    workflow_caller: Any = None  # In a workflow, `workflow_calls.py` derives the keys of new tasks from this.
+    workflow_caller: Any = None  # derives the keys of a workflow's calls
     activate_tenant: Callable[[], AbstractContextManager[None]] | None = None  # around each call in a thread pool
 
 
@@ -48,12 +39,9 @@ def current() -> Scope:
 
 
 def begin(fencing_token: str, origin: str | None) -> None:
-    """Reset the scope for a new attempt, and set its restore token if the task may have run before a restore.
+    """Reset the scope, because a new attempt's context may be a copy of another attempt's.
 
-    Call this in the attempt's own `contextvars` context. If another attempt woke the worker, that context may be a copy
-    of the other attempt's, whose values must not be kept.
-    `origin` comes with the server's offer, and has the form `<digest>:<time of acceptance in seconds>`. Only the time
-    is used here.
+    `origin` has the form `<digest>:<time of acceptance in seconds>`.
     """
     _scope.set(_EMPTY)
     follows_recovery = len(fencing_token) == _RAISED_TOKEN_DIGITS
@@ -68,7 +56,6 @@ def begin(fencing_token: str, origin: str | None) -> None:
 
 @contextmanager
 def entered(scope: Scope) -> Iterator[None]:
-    """Make `scope` the current one inside the block."""
     _follow_into_thread_pools()
     if scope.write_guard is not None:
         _follow_into_threads()
@@ -81,10 +68,7 @@ def entered(scope: Scope) -> Iterator[None]:
 
 @cache
 def _follow_into_thread_pools() -> None:
-    """Patch `ThreadPoolExecutor.submit`, once, so that a function runs in the scope of the code that submitted it.
-
-    Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook.
-    """
+    """Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook."""
     original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
     pickling_pool = concurrent.futures.InterpreterPoolExecutor  # It cannot pickle a wrapped function.
 
@@ -94,7 +78,7 @@ def _follow_into_thread_pools() -> None:
         if scope is _EMPTY:
             return original(pool, function, *args, **kwargs)
         if not isinstance(pool, pickling_pool):
-            function = entered(scope)(function)  # A context manager from `contextmanager` is also a decorator.
+            function = entered(scope)(function)
             if scope.activate_tenant is not None:  # It runs outside the scope, because it may use a pool itself.
                 function = partial(_call_inside, scope.activate_tenant, function)
         with entered(_EMPTY):  # A thread that the pool starts here also serves other attempts.
@@ -112,7 +96,7 @@ def _call_inside(
 
 @cache
 def _follow_into_threads() -> None:
-    """Patch `Thread.start`, once, so that a thread that atomic work starts belongs to that work until the work ends."""
+    """Make a thread that atomic work starts belong to that work until the work ends."""
     original = threading.Thread.start
 
     @wraps(original)

@@ -69,7 +69,6 @@ class BatchResult:
 
 
 def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict[str, Any]:
-    """Return the body of a batch request. Raises InvalidRequest."""
     if not BATCH_ITEMS_MIN <= len(items) <= BATCH_ITEMS_MAX:
         raise InvalidRequest("items", f"must be {BATCH_ITEMS_MIN} to {BATCH_ITEMS_MAX}, not {len(items)}")
     first_index: dict[str, int] = {}
@@ -84,10 +83,7 @@ def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict
 
 
 def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
-    """Return the headers that say when the items were enqueued, or none if no item has `enqueued_at`.
-
-    The current time comes first, so that Orbit can correct a wrong clock.
-    """
+    """The current time comes first, so that Orbit can correct a wrong clock."""
     if all(item.enqueued_at is None for item in items):
         return {}
     now = datetime.now(UTC)
@@ -99,14 +95,11 @@ def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
     return headers
 
 
-# The error code that an item with this status must have. With any other status, every code is valid.
 _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED: "BATCH_STOPPED"}
 
 
 @dataclass(frozen=True)
 class _Item(Model):
-    """One item of a batch response, before it is verified."""
-
     index: int
     status: BatchStatus
     receipt: Receipt | None = None
@@ -118,12 +111,7 @@ class _Item(Model):
 def read_batch(
     answer: Answer, *, queue_ids: Sequence[str], keys: Sequence[str] = (), replay: bool = False
 ) -> BatchResult:
-    """Read a batch response, and verify it against the request. Raises UnverifiableResponse.
-
-    The number and order of the items must be as requested, their members must fit their status, and each receipt must
-    be for the right queue. `queue_ids` and `keys` are those of the request's items. A bulk `replay` has no keys, and
-    one queue id for each item that the response may contain.
-    """
+    """Verify a response against its request. A bulk `replay` has no keys, and a queue ID for each possible item."""
     items: list[_Item] = answer.member("items", list[_Item])
     lacks_items = len(items) < len(queue_ids) and not replay  # A bulk replay may find fewer tasks than its limit.
     if len(items) > len(queue_ids) or lacks_items:
@@ -143,7 +131,6 @@ def read_batch(
 
 
 def _verify_summary(answer: Answer, items: Sequence[_Item]) -> None:
-    """Verify the response's count of the items with each status."""
     summary = answer.member("summary", dict[str, int])
     for status in BatchStatus:
         count = sum(item.status is status for item in items)
@@ -152,12 +139,9 @@ def _verify_summary(answer: Answer, items: Sequence[_Item]) -> None:
 
 
 def _result(item: _Item, *, replay: bool) -> BatchItemResult:
-    """Verify that the item has the receipt or the error that its status requires, and convert it."""
     has_receipt, has_error = item.receipt is not None, item.error is not None
-    # An item has exactly one of the two, and that is the receipt if and only if the item was accepted.
     if has_receipt == has_error or has_receipt != (item.status is BatchStatus.ACCEPTED):
         raise UnverifiableResponse(f"the fields of item {item.index} do not match the status {item.status}")
-    # For a status that is not in the table, `get` returns the item's own code, so every code passes.
     if item.error is not None and item.error.code != _CODE_OF_STATUS.get(item.status, item.error.code):
         raise UnverifiableResponse(f"item {item.index} is {item.status} with the code {item.error.code}")
     if replay and item.source_task_id is None:

@@ -14,7 +14,7 @@ from orbit_sdk.models.key_functions import KeyFunction
 
 _MILLISECOND = timedelta(milliseconds=1)
 _WAIT_MAX = limits.DEBOUNCE_WAIT_MS_MAX * _MILLISECOND
-_HORIZON = limits.HORIZON_MS_MAX * _MILLISECOND  # the longest delay that Orbit accepts
+_HORIZON = limits.HORIZON_MS_MAX * _MILLISECOND
 
 
 @dataclass(frozen=True, init=False)
@@ -56,15 +56,12 @@ class Debounce:
 
 @dataclass(frozen=True)
 class _Document:
-    """The JSON form of a `Debounce`."""
-
     key: str
     wait_ms: int
     max_wait_ms: int | None = None
 
 
 def read_debounce(value: Any) -> Debounce:
-    """Read the JSON that `Debounce.as_json` writes. Raises TypeMismatch."""
     document: _Document = read(_Document, value, "")
     try:
         max_wait = None if document.max_wait_ms is None else document.max_wait_ms * _MILLISECOND

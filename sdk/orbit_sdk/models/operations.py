@@ -1,14 +1,8 @@
-"""Operation intents of the lifecycle app.
+"""Operation intents of the lifecycle app, which manages downloads.
 
-The lifecycle app manages downloads. For each one, Orbit asks an external service, the *upstream*, to prepare an item,
-which `gid` identifies. That request is an *operation*, and must not be repeated. So Orbit first stores a record of it,
-the *intent*.
-
-A storage node then downloads and keeps the files, and sends reports about them. The intent's *row* shows callers how
-that download is going.
-
-If the outcome of an operation is not known, an operator reconciles its intent. The decision can *release* the intent,
-which removes it. The decision LOOKUP only asks the upstream.
+An *operation* asks an external service, the *upstream*, to prepare the item `gid`. It must not be repeated, so Orbit
+first stores its *intent*. The intent's *row* shows the download's progress. A reconciliation can *release* an intent,
+which removes it, or only ask the upstream (LOOKUP).
 """
 
 from collections.abc import Mapping

@@ -66,10 +66,7 @@ class QueueKey(RawModel):
 
 
 def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
-    """Read a JSON object of counts, and convert its keys with `key`.
-
-    `int` as `key` means that the keys are priorities. Those are sorted, the most urgent first.
-    """
+    """Read a JSON object of counts. Integer keys are priorities, and the most urgent comes first."""
     try:
         numbers = {key(name): number for name, number in read(dict[str, int], value, "").items()}
     except ValueError as error:

@@ -10,7 +10,7 @@ _RATE = re.compile(r"(?P<starts>\d{1,18})/(?P<count>\d{1,18})?(?P<unit>ms|[smhd]
 
 
 def read_rate(text: str) -> StartRate | None:
-    """Parse a rate, or return None if the text has another form. The ranges are not checked."""
+    """Return None if the text has another form. The ranges are not checked."""
     match = _RATE.fullmatch(text.strip())
     if match is None:
         return None
@@ -18,7 +18,6 @@ def read_rate(text: str) -> StartRate | None:
 
 
 def rate_text(rate: StartRate | None) -> str | None:
-    """Format the rate as `read_rate` reads it, in the largest unit that is exact."""
     if rate is None:
         return None
     unit = next(unit for unit, unit_ms in _UNIT_MS.items() if rate.per_ms % unit_ms == 0)

@@ -8,7 +8,6 @@ from orbit_sdk.states import RetryMode
 
 
 def checked_retry(value: object, name: str) -> RetryPolicy:
-    """Return the option as a valid RetryPolicy. A number means that many SAFE attempts. Raises ConfigError."""
     if type(value) is int and 1 <= value <= limits.RETRY_ATTEMPTS_MAX:
         return RetryPolicy.safe(value)
     if not isinstance(value, RetryPolicy):

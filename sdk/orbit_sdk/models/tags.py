@@ -10,7 +10,6 @@ from orbit_sdk.shared.tags import TAGS_MAX
 
 
 def checked_tags(value: object, name: str = "tags") -> tuple[str, ...]:
-    """Return the tags without repeats. A string is one tag. Raises ConfigError, whose message starts with `name`."""
     if value is None:
         return ()
     if isinstance(value, str):
@@ -25,7 +24,6 @@ def checked_tags(value: object, name: str = "tags") -> tuple[str, ...]:
 
 
 def tags_json(value: object, *, place: str) -> list[str] | None:
-    """Return the member `tags` of a request, or None to leave it out. Raises InvalidRequest."""
     try:
         return list(checked_tags(value)) or None
     except ConfigError as error:
@@ -35,5 +33,4 @@ def tags_json(value: object, *, place: str) -> list[str] | None:
 
 
 def read_tags(value: Any) -> Any:
-    """Read the member `tags` of a task in a file. Raises TypeMismatch."""
     return read(tuple[str, ...], [value] if isinstance(value, str) else value, "")

@@ -155,8 +155,7 @@ class SubmitTask:
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             json_fields["restore_token"] = attempt_scope.current().restore_token
-        # Fields that are None are left out, and so is `sensitive=False`. The payload is dropped here and added last,
-        # because it is sent even if it is None.
+        # The payload is added last, because it is sent even if it is None.
         set_fields = without_none({**vars(self), **json_fields, "sensitive": self.sensitive or None, "payload": None})
         return {**set_fields, "payload": self.payload}
 

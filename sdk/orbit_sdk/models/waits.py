@@ -4,7 +4,6 @@ from collections.abc import Iterable
 
 
 def describe_wait(signals: Iterable[str], *, children: bool, until: str | None = None) -> str:
-    """Lists the conditions of a wait, such as `signal approved or its child tasks`. Any of them resumes the task."""
     conditions = [f"signal {name}" for name in signals]
     if children:
         conditions.append("its child tasks")

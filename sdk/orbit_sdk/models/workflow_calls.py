@@ -21,7 +21,7 @@ from orbit_sdk.shared.generated_keys import workflow_key
 
 
 class Workflow(NamedTuple):
-    """The running workflow. Its functions answer for the thread or coroutine that calls them."""
+    """Its functions answer for the thread or coroutine that calls them."""
 
     first_task_id: str  # the same in each replay that does not start over
     origin: str | None
@@ -30,8 +30,6 @@ class Workflow(NamedTuple):
 
 
 class _Position(NamedTuple):
-    """What the calling thread or coroutine is doing."""
-
     is_in_branch: bool
     is_undoing: bool  # It has noticed that the task was canceled.
     handled: str | None  # the class of the exception that it is handling
@@ -85,12 +83,11 @@ def is_in_workflow() -> bool:
 
 
 def keyed(workflow: Workflow) -> AbstractContextManager[None]:
-    """Return the context for one run of a workflow's function."""
     return _as(_Caller(_Calls(workflow)))
 
 
 def unkeyed() -> AbstractContextManager[None]:
-    """Return the context for code that runs within a workflow's attempt but is no part of it, such as middleware."""
+    """Return the context for code that is no part of the running workflow, such as middleware."""
     return nullcontext() if _current() is None else _as(None)
 
 

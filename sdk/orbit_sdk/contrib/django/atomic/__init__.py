@@ -1,7 +1,7 @@
-"""Runs atomic tasks and steps, whose writes to the project's database commit exactly once. Start with `records.py`.
+"""Runs atomic tasks and steps, whose writes to the project's database commit exactly once.
 
-- One run of such a task or step is *work*. Its transaction also writes a *completion record* with the result. A later
-  attempt that finds a result there returns it, and does not call the function.
+- One run of such a task or step is *work*. Its transaction also writes a completion record with the result, which a
+  later attempt returns without calling the function.
 - A *fence* in the record is the highest fencing token of a task that must not commit.
 - An `on_commit` callback runs *early*, inside the transaction, or *late*, after the commit.
 - An outbox row is *postponed* by dating it in the future, and *released* by making it due.

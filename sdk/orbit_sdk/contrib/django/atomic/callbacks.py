@@ -1,11 +1,8 @@
 """Runs the `on_commit` callbacks of an atomic task or step.
 
-A crash just after the commit would lose the callbacks, and a retry would not register them again, because the work is
-done. So a callback that only writes to the outbox runs early. All others run late, because a rollback would not undo
-their effects.
-
-The callbacks must still take effect in the order of their registration. Suppose that the first clears a cache, and the
-second enqueues a task that reads it. The second runs early, so `Holds` postpones its rows until the first has run.
+A crash just after the commit would lose them, so a callback that only writes to the outbox runs early. All others run
+late, because a rollback would not undo their effects. To keep the order of the effects, an early callback's rows are
+postponed until the late callbacks before it have run.
 """
 
 from collections.abc import Callable
@@ -39,8 +36,7 @@ Callback = Callable[[], object]
 
 _OUTBOX_METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
 _WITHOUT_EFFECT = (str, int, float, list, dict, len, timedelta, timezone.now)
-# Enqueueing a task registers callbacks from these modules, for example to wake the relay. They run late, but they are
-# Orbit's own bookkeeping, so the early callbacks that follow them are not postponed.
+# Orbit's own callbacks, such as the relay's wake-up, run late but postpone nothing.
 _OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.transactions")
 _RAISED = "an on_commit callback raised %s"
 _CAN_BE_LOST = (
@@ -50,10 +46,9 @@ _CAN_BE_LOST = (
 
 
 class Callbacks:
-    """Takes over the `on_commit` callbacks that are registered on the connection from now on.
+    """Takes over the callbacks that are registered on the connection from now on.
 
-    They cannot be left to Django. It drops the callbacks if the reply to the commit is lost, even though the commit may
-    have succeeded. It also raises a callback's error as if the commit had failed.
+    Django would drop them if the reply to the commit is lost, and would raise their errors as if the commit had failed.
     """
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
@@ -62,10 +57,10 @@ class Callbacks:
         self._start = len(commit_hooks(connection))  # Callbacks before this position belong to the caller.
         self._after_commit: list[Callback] = []
         self._postponed = Holds(ctx, connection.alias)
-        self.published: list[Published] = []  # the children that `before_commit` has found
+        self.published: list[Published] = []
 
     def before_commit(self) -> None:
-        """Run the early callbacks, including any that they register, and keep the others for `after_commit`."""
+        """Run the early callbacks, including any that they register."""
         connection = self._connection
         follows_late_callback = False
         while not connection.needs_rollback:
@@ -90,7 +85,6 @@ class Callbacks:
                     self._call_early(callback)
 
     def after_commit(self) -> None:
-        """Run the late callbacks and release the postponed rows, in the order of registration."""
         for callback in self._after_commit:
             if self._connection.in_atomic_block:  # A test, or a caller of the ImmediateBackend, has yet to commit.
                 self._connection.on_commit(callback)
@@ -98,7 +92,7 @@ class Callbacks:
                 callback()
 
     def _call_early(self, callback: Callback) -> None:
-        """Run a callback inside the transaction. As after a commit, its error does not fail the work, but is logged."""
+        """As after a commit, the callback's error does not fail the work."""
         try:
             self._call(callback)
         except DatabaseError:  # The transaction is broken, and a retry can succeed.
@@ -107,7 +101,6 @@ class Callbacks:
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)
 
     def _call_late(self, callback: Callback) -> None:
-        """Run a callback after the commit. Log its error, and warn if it wrote to the outbox."""
         has_written = False
 
         def watch(execute: Callable[..., object], sql: object, *others: object) -> object:
@@ -125,7 +118,7 @@ class Callbacks:
             self._ctx.log.warning(_CAN_BE_LOST, getattr(function, "__qualname__", type(function).__name__))
 
     def _call(self, callback: Callback) -> None:
-        """Run a callback with the task's tenant. The middleware of an atomic task has ended by now."""
+        """The task's middleware has ended by now, so its tenant is activated again."""
         with nullcontext() if _is_orbits_bookkeeping(callback) else tenant_activation.of_attempt():
             callback()
 
@@ -141,11 +134,7 @@ def _is_orbits_bookkeeping(callback: Callback) -> bool:
 
 
 def _only_uses_outbox(callback: Callback) -> bool:
-    """Whether the callback certainly has no effect but to write to the outbox. If that is unknown, it is False.
-
-    `partial(send.enqueue, 1)` and `lambda: send.using(priority=1).enqueue(str(id))` qualify. `lambda: notify()` does
-    not, whatever `notify` does, because calls are not followed into other functions.
-    """
+    """Whether the callback certainly has no effect but to write to the outbox. Calls are not followed."""
     if _is_outbox_method(_without_arguments(callback)):
         return True
     effects = [call for call in calls_in(callback) or () if _may_have_effect(call)]
@@ -163,7 +152,6 @@ def _may_have_effect(call: Call) -> bool:
 
 
 def _is_outbox_method(callee: object) -> bool:
-    """Whether `callee` is a method such as `enqueue` or `cancel`, of an object that sends through the outbox."""
     if type(callee) is MethodType:
         callee = Attribute(callee.__self__, getattr(callee, "__name__", ""))
     if type(callee) is not Attribute or callee.name not in _OUTBOX_METHODS:
@@ -180,15 +168,11 @@ def _is_outbox_method(callee: object) -> bool:
     if issubclass(kind, TaskHandle):
         # Only the handle of a task that went through the outbox has a reference.
         return "reference" in vars(owner)
-    # A `Controls` object, such as a result, cancels or signals its `task`.
     return _is_outbox_task(owner.task if issubclass(kind, Controls) else owner)
 
 
 def _is_outbox_task(candidate: Any) -> bool:
-    """Whether this is a Django task that is enqueued through the outbox, or a call of `using()` that returns one.
-
-    `candidate` is an object or, if it comes from bytecode, a `Call` that has not been made.
-    """
+    """`candidate` is an object or, if it comes from bytecode, a `Call` such as that of `using()`."""
     if type(candidate) is Call:
         if type(candidate.callee) is not Attribute or candidate.callee.name != "using":
             return False

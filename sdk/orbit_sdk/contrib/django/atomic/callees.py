@@ -1,8 +1,7 @@
 """Finds out what a short function, such as `lambda: send_mail.enqueue(order.id)`, calls without running it.
 
-It reads bytecode, because a lambda has no reliable source, and follows each instruction on a model of the interpreter's
-stack. An instruction that is not listed here, such as a branch, an assignment or one that a later Python adds, makes
-the answer unknown.
+A lambda has no reliable source, so this follows its bytecode on a model of the interpreter's stack. An instruction that
+is not listed here, such as a branch, makes the answer unknown.
 """
 
 import builtins
@@ -22,7 +21,7 @@ _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
 _COMPUTING = (*_CONSTANTS, "BUILD_", "BINARY_", "FORMAT_", "CONVERT_", "LIST_", "DICT_", "CALL_INTR")
-_WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "POP_TOP")  # They push nothing.
+_WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "POP_TOP")
 
 
 class Attribute(NamedTuple):
@@ -33,23 +32,14 @@ class Attribute(NamedTuple):
 
 
 class Call(NamedTuple):
-    """A call that the function makes.
-
-    `callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` has the names of the keyword arguments,
-    and is None if arguments are unpacked.
-    """
+    """`callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` is None if arguments are unpacked."""
 
     callee: object
     keywords: tuple[str, ...] | None = None
 
 
 def calls_in(callback: Callable[..., object]) -> list[Call] | None:
-    """Return every call that `callback()` makes itself, or None if that is unknown.
-
-    For `lambda: send.enqueue(order.id)`, the result is `[Call(Attribute(send, "enqueue"), keywords=())]`.
-
-    Python's versions differ in how many places an instruction uses, so the loop takes that number from `dis`.
-    """
+    """Return every call that `callback()` makes itself, or None if that is unknown."""
     function = callback.func if isinstance(callback, partial) else callback
     if isinstance(function, MethodType):
         function = function.__func__
@@ -61,7 +51,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
     calls: list[Call] = []
     for instruction in dis.get_instructions(function):
         name = instruction.opname
-        growth = dis.stack_effect(instruction.opcode, instruction.arg)  # negative if the stack shrinks
+        growth = dis.stack_effect(instruction.opcode, instruction.arg)
         if name == "RETURN_VALUE":
             has_exception_handlers = bool(function.__code__.co_exceptiontable)
             return None if has_exception_handlers else calls  # An `except` block could make further calls.
@@ -94,7 +84,6 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
 
 
 def _keywords_of_call(opname: str, stack: list[object]) -> tuple[str, ...] | None:
-    """Return the names of the keyword arguments of a call instruction, or None if they are unknown."""
     if opname == "CALL_FUNCTION_EX":  # It unpacks its arguments.
         return None
     names = stack[-1] if opname == "CALL_KW" else ()
@@ -106,15 +95,14 @@ def value_of(found: object) -> object:
     if type(found) is not Attribute:  # Unlike `isinstance`, `type` does not load a lazy object.
         return found
     value = inspect.getattr_static(found.owner, found.name, UNKNOWN)
-    # After `lazy import a.b`, the module `a` has no entry for `b`, so only `getattr` finds that submodule. `getattr`
-    # runs nothing but the import, as long as the module has no `__getattr__`.
+    # After `lazy import a.b`, only `getattr` finds `b`. Without a `__getattr__`, it runs nothing but the import.
     if value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
         return _loaded(partial(getattr, found.owner, found.name))
     return _imported(value)
 
 
 def _imported(value: Any) -> object:
-    """Until its first use, a `lazy import` is a placeholder. Resolve that, and return other values unchanged."""
+    """Until its first use, a `lazy import` is a placeholder."""
     return _loaded(value.resolve) if type(value) is LazyImportType else value
 
 
@@ -126,7 +114,6 @@ def _loaded(load: Callable[[], object]) -> object:
 
 
 def _variables(function: FunctionType, *, with_defaults: bool) -> Mapping[str, object]:
-    """Map the names that the function can read to their values. Those of its local variables are UNKNOWN."""
     code = function.__code__
     own = dict.fromkeys(code.co_varnames + code.co_freevars, UNKNOWN)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):

@@ -29,7 +29,6 @@ class Published:
 
 @contextmanager
 def deferring_children(parent: Parent, connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Make each `publish()` in the block register a `Published` on the connection instead of submitting its child."""
     is_open = True
 
     def defer(key: str, child: SubmitTask) -> Accepted | None:
@@ -52,7 +51,6 @@ def deferring_children(parent: Parent, connection: BaseDatabaseWrapper) -> Itera
 
 
 def encode_children(published: Iterable[Published]) -> str | None:
-    """Return the value of the record's column `children`."""
     pairs = [[one.key, one.request] for one in published]
     return json.dumps(pairs) if pairs else None
 

@@ -1,4 +1,4 @@
-"""Chooses the database of an atomic task or step, checks its table of completion records, and classifies errors."""
+"""Chooses the database of an atomic task or step, and checks its table of completion records."""
 
 from django.db import ProgrammingError, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -8,10 +8,7 @@ from orbit_sdk.errors import ConfigError
 
 
 def database_of(atomic: bool | str) -> str:
-    """Return the database alias for a value of the `atomic` option. Raises ConfigError.
-
-    True means the outbox's database, so that the tasks which the function enqueues commit with it.
-    """
+    """True means the outbox's database, so that the tasks which the function enqueues commit with it."""
     alias = atomic if isinstance(atomic, str) else router.db_for_write(OutboxEntry)
     if alias not in connections.settings:
         raise ConfigError(f"atomic names the database {alias!r}, which is not in DATABASES")
@@ -25,11 +22,7 @@ def has_records(alias: str) -> bool:
 
 
 def has_table(alias: str, table: str) -> bool:
-    """Whether queries find the table.
-
-    Routers say only where a table should be. On PostgreSQL, the name is resolved through the search path, because
-    django-tenants makes introspection list only the tables of one schema.
-    """
+    """On PostgreSQL, this uses the search path, because django-tenants limits introspection to one schema."""
     connection = connections[alias]
     if connection.vendor != "postgresql":
         return table in connection.introspection.table_names()
@@ -39,10 +32,9 @@ def has_table(alias: str, table: str) -> bool:
 
 
 def require_migration(alias: str) -> None:
-    """Raise ConfigError if the routers never create the table of completion records in this database.
+    """Raise ConfigError if the routers never create the table here. A system check calls this, so it makes no query.
 
-    It makes no query, because a system check calls it. Any alias of the same database counts, because a project may
-    migrate through a second alias, to bypass its pooler.
+    Any alias of the same database counts, because a project may migrate through a second one to bypass its pooler.
     """
     name = connections.settings[alias]["NAME"]
     aliases = [other for other, database in connections.settings.items() if database["NAME"] == name]
@@ -56,8 +48,5 @@ def missing_table(alias: str) -> ConfigError:
 
 
 def is_temporary(connection: BaseDatabaseWrapper, error: Exception) -> bool:
-    """Whether waiting can cure a database error, as it can a lock but not a missing table.
-
-    SQLite raises OperationalError for both, so there the message decides.
-    """
+    """Whether waiting can cure the error. SQLite raises OperationalError for both a lock and a missing table."""
     return "locked" in str(error) if connection.vendor == "sqlite" else not isinstance(error, ProgrammingError)

@@ -1,7 +1,6 @@
 """Refuses writes that would escape the transaction of an atomic task or step, because a retry would repeat them.
 
-A write escapes if it uses another connection: that of another thread, or of another database. Every connection gets an
-execute wrapper, which passes its statements to the guard of the current attempt, if there is one.
+A write escapes if it uses another connection: that of another thread, or of another database.
 """
 
 import inspect
@@ -25,8 +24,7 @@ from orbit_sdk.worker.databases.django_connections import known_connections
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows.caller import Caller
 
-# It matches a statement that writes: any leading comments, a WITH clause up to its first write, the verb with its
-# modifiers, and the table.
+# Matches any leading comments, a WITH clause up to its first write, the verb with its modifiers, and the table.
 _WRITE = re.compile(
     r"(?:\s|/\*.*?\*/|--[^\n]*)*+"
     r"(?:WITH\b(?:'[^']*+'|[^'])*?[()]\s*(?=INSERT\s|UPDATE\s|DELETE\s|MERGE\s))?"
@@ -35,7 +33,7 @@ _WRITE = re.compile(
     re.I | re.S,
 )
 _REPEATABLE_WRITERS = ("logging", "django.core.cache.backends.db")  # modules whose writes do no harm twice
-# The prefixes of the tables to which enqueueing writes: the outbox's, and those of Celery's deliveries and results.
+# The prefixes of the tables to which enqueueing writes.
 _QUEUE_TABLES = ("orbit_outbox_", "orbit_celery_", "django_celery_results_")
 _CODE = "WRITE_OUTSIDE_TRANSACTION"
 _ENQUEUED_IN_THREAD = "another thread has written to the outbox, which a rollback of the atomic work does not undo"
@@ -57,7 +55,6 @@ def refusing_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[N
         _watch(thread_connection)
     guard = _Guard(ctx, connection)
     try:
-        # The scope is a context variable, from which `_execute_guarded` takes the guard in whichever thread it runs.
         with attempt_scope.entered(attempt_scope.current()._replace(write_guard=guard.check)):
             yield
     finally:
@@ -71,18 +68,15 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    """Refuses escaping writes until the work has ended."""
-
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._pid = os.getpid()  # A forked process cannot write to the attempt's log.
         self._own = connection
-        # One byte, which is 1 once the work has ended. A forked pool can outlive the work, so its memory is shared.
+        # A forked pool can outlive the work, so this flag is in shared memory.
         self._has_ended = mmap.mmap(-1, 1)
-        self.refusal: str | None = None  # the message about the latest write that was refused
+        self.refusal: str | None = None
 
     def check(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        """Raise Fail if `sql` writes on another connection than the work's own, unless it may be repeated."""
         if connection is self._own or self._has_ended[0]:
             return
         match = _WRITE.match(sql)
@@ -106,10 +100,7 @@ class _Guard:
 
 
 def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the current write may happen twice: it is in a durable block, or comes from logging or the cache.
-
-    Django never opens a durable block itself, so one shows that the project wants a separate commit.
-    """
+    """Django never opens a durable block itself, so one shows that the project wants a separate commit."""
     if is_in_durable_block(connection):
         return True
     callers = traceback.walk_stack(inspect.currentframe())
@@ -118,7 +109,6 @@ def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
 
 @cache
 def _watch_other_threads() -> None:
-    """Install the wrapper on all existing and future connections, once per process."""
     connection_created.connect(_watch)
     for connection in known_connections():  # those of all threads
         _watch(connection)

@@ -1,7 +1,6 @@
 """Postpones the outbox rows that an early callback wrote, until the callbacks before it have run.
 
-Relays of every release respect a date in the future. The worker keeps moving that date while the preceding callbacks
-run, and then releases the rows. After a crash, they become due by themselves.
+The worker keeps moving their date, which relays of every release respect. After a crash, they become due by themselves.
 """
 
 import re
@@ -27,8 +26,8 @@ from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.workflows.caller import Caller
 
-HOLD_SECONDS = 30.0  # how far in the future a postponed row is dated
-RENEW_SECONDS = 5.0  # between two moves of that date
+HOLD_SECONDS = 30.0
+RENEW_SECONDS = 5.0
 _INSERTS_ENTRIES = re.compile(rf"INSERT INTO \W{OutboxEntry._meta.db_table}\W")
 _KEY_DIGEST = re.compile("[0-9a-f]{64}")
 _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote to it will be sent within %d s: %s"
@@ -81,7 +80,7 @@ class Holds:
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
-        """Log a database error instead of raising it. The work is committed, so an error must not fail it."""
+        """The work is committed, so a database error must not fail it."""
         try:
             with own_statements():
                 yield
@@ -90,18 +89,15 @@ class Holds:
 
 
 class _CallbackRows:
-    """The entries and commands that one callback inserted."""
-
     def __init__(self, alias: str) -> None:
         self._alias = alias
         self._connection = connections[alias]
-        self._digests: list[str] = []  # the `key_digest` of each entry
+        self._digests: list[str] = []
         self._command_ids: list[int] = []
         self._destinations: set[str] = set()
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Note the rows that this connection inserts into the outbox during the block."""
         post_save.connect(self._note_command, OutboxCommand)
         cancels.stored.connect(self._note_cancels, self._connection)
         try:
@@ -123,7 +119,7 @@ class _CallbackRows:
                 wake_relay_on_commit(self._alias, destination)
 
     def make_due_in(self, seconds: float) -> None:
-        """Set the rows' due time. `created_at` moves too: delays, expiry and the order of cancels count from it."""
+        """`created_at` moves too, because delays, expiry and the order of cancels count from it."""
         moment = timezone.now() + timedelta(seconds=seconds)
         # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
         lead = F("created_at") - F("next_attempt_at")
@@ -134,7 +130,6 @@ class _CallbackRows:
         commands.update(next_attempt_at=moment, created_at=moment)
 
     def _entries(self, digests: list[str]) -> Iterator[QuerySet[OutboxEntry]]:
-        """Yield querysets for the entries with these digests that no relay has tried to send, in batches."""
         untried = OutboxEntry.objects.using(self._alias).filter(attempts=0, task_id="")
         for first in range(0, len(digests), KEYS_PER_QUERY):
             yield untried.filter(key_digest__in=digests[first : first + KEYS_PER_QUERY])
@@ -149,9 +144,8 @@ class _CallbackRows:
             self._note_command(command, self._alias)
 
     def _note_entries(self, execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
-        """Note the key digests among the parameters of an INSERT into the outbox. This is an execute wrapper.
-
-        Most entries are inserted with plain SQL, which sends no signal and returns no IDs.
+        """Most entries are inserted with plain SQL, which sends no signal, so their digests come from its
+        parameters.
         """
         result = execute(sql, params, many, context)
         if _INSERTS_ENTRIES.search(str(sql)):

@@ -1,12 +1,8 @@
 """Commits the writes of an atomic task or step together with its completion record.
 
-Every transaction begins by writing the record, so the attempts and lookups of one piece of work run one at a time.
-
-After an attempt was interrupted, Orbit has a worker look up whether it has committed (`settle`). If there is no result,
-the answer is "no". But the attempt may only be stalled, and could still commit after that answer. So the lookup leaves
-a fence, and an attempt whose token is not above it fails before it calls the function.
-
-The fences are in the record itself, because under REPEATABLE READ only a locked row is certain to be current.
+Every transaction first locks the record, so the attempts and lookups of one piece of work run one at a time. A stalled
+attempt could commit after a lookup has found no result, so the lookup leaves a fence. Fences are in the record itself,
+because under REPEATABLE READ only a locked row is certain to be current.
 """
 
 import hashlib
@@ -40,10 +36,9 @@ _ROLLED_BACK = "the function returned, but set_rollback() or a database error th
 
 
 class ProjectRecords:
-    """Implements the worker's `CompletionRecords` on the project's databases. `apps.py` registers it."""
+    """Implements the worker's `CompletionRecords` on the project's databases."""
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
-        """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
         try:
             return _Completion(work).run(function)
         except DatabaseError as error:
@@ -53,14 +48,12 @@ class ProjectRecords:
             raise
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
-        """Return the committed result. If there is none, make sure that no attempt up to `last_token` commits one."""
         completion = _Completion(work)
         record = completion.read_or_fence(last_token)
         completion.submit_children(record)
         return record.result
 
     async def in_database_thread(self, function: Callable[[], object]) -> object:
-        """Call a blocking function for async code, in the thread in which Django runs that code's queries."""
         return await sync_to_async(function)()
 
 
@@ -72,7 +65,6 @@ class _Completion:
         # The origin identifies the work across replays: a digest, and the time at which Orbit first accepted it.
         digest, _, seconds = work.ctx.task.origin.partition(":")
         self._ctx = work.ctx
-        # A task and each of its steps have separate records.
         self._key = hashlib.sha256(json.dumps([digest, work.step]).encode()).hexdigest()
         self._origin_time = int(seconds)
         self._alias = database_of(work.database)
@@ -82,7 +74,6 @@ class _Completion:
             raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
 
     def run(self, function: Callable[[], str]) -> str:
-        """Lock the record, call the function and commit, unless the record has a result already. Return the result."""
         token = int(self._ctx.fencing_token)
         with ExitStack() as open_transaction:
             with self._reporting_outages():
@@ -147,8 +138,7 @@ class _Completion:
         )
         with transaction.atomic(self._alias):
             record = lock_record(self._connection, new)
-            # Once Orbit has forgotten an idempotency key, a caller can use it for new work, which gets the same record
-            # key. The old result must not count for that work.
+            # Once Orbit has forgotten an idempotency key, new work can use it, and gets the same record key.
             is_of_other_work = abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS
             if is_of_other_work:
                 new.save(using=self._alias)
@@ -157,7 +147,6 @@ class _Completion:
 
     @contextmanager
     def _reporting_outages(self) -> Iterator[None]:
-        """Turn a temporary database error into RecordUnavailable, and a missing table into ConfigError."""
         try:
             with own_statements():
                 yield
@@ -170,22 +159,17 @@ class _Completion:
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error
-            # RecordUnavailable makes the task wait and run again. A test skips waits, so there the task would be
-            # retried in a tight loop for as long as the error lasts.
+            # A test skips waits, so RecordUnavailable would make it retry in a tight loop.
             if not _is_in_worker(self._alias):
                 raise
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error
 
     def _store(self, record: CompletionRecord, result: str) -> None:
-        """Write the result into the record. Raises Fail if the transaction was, or will be, rolled back."""
         if self._connection.needs_rollback or not store_result(self._connection, record, result, self._ctx.attempt_id):
             raise Fail("ROLLED_BACK", _ROLLED_BACK)
 
     def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:
-        """Read the record, to learn whether a commit that raised an error took effect. Raises CommitUnknown.
-
-        Only the commit's reply may have been lost. Django has closed the connection if it is broken.
-        """
+        """Read the record, because only the commit's reply may have been lost."""
         try:
             return self.read_or_fence(token - 1)  # It fences only the attempts before this one.
         except (RecordUnavailable, DatabaseError) as lookup_error:

@@ -18,12 +18,10 @@ _Values = Sequence[str | int | datetime | None]
 def lock_record(connection: BaseDatabaseWrapper, new: CompletionRecord) -> CompletionRecord:
     """Insert `new`, or else update `used_at` in the record with its key. Return the record, which stays locked.
 
-    It waits for the lock for at most LOCK_WAIT_SECONDS, or on SQLite for the connection's `timeout`. The connection's
-    own limit is then restored, so that the task's statements are not affected.
+    The connection's own lock timeout is restored afterwards, so that the task's statements are not affected.
     """
     table, key = _quoted_names(connection)
     used_at = connection.ops.adapt_datetimefield_value(new.used_at)
-    # Django's vendor "mysql" includes MariaDB.
     on_conflict = "ON DUPLICATE KEY UPDATE" if connection.vendor == "mysql" else f"ON CONFLICT ({key}) DO UPDATE SET"
     upsert = (
         f"INSERT INTO {table} ({key}, origin_time, queue_id, handler, used_at, fences)"
@@ -61,8 +59,7 @@ def store_result(connection: BaseDatabaseWrapper, record: CompletionRecord, resu
     table, key = _quoted_names(connection)
     used_at = connection.ops.adapt_datetimefield_value(record.used_at)
     with connection.cursor() as cursor:
-        # After a deadlock, MySQL rolls back and continues in a new transaction. That undoes the `used_at` which
-        # `lock_record` has written, so this statement then finds no row.
+        # After a deadlock, MySQL continues in a new transaction. That undoes the lock's `used_at`, so no row matches.
         cursor.execute(
             f"UPDATE {table} SET result = %s, attempt_id = %s, children = %s"
             f" WHERE {key} = %s AND used_at = %s AND result IS NULL",
@@ -72,7 +69,6 @@ def store_result(connection: BaseDatabaseWrapper, record: CompletionRecord, resu
 
 
 def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _Values) -> None:
-    """Execute the statement on MySQL or MariaDB, and let it wait for a lock for at most LOCK_WAIT_SECONDS."""
     if cursor.db.mysql_is_mariadb:
         cursor.execute(f"SET STATEMENT innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS:d} FOR {statement}", values)
         return
@@ -85,5 +81,5 @@ def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _V
 
 
 def _quoted_names(connection: BaseDatabaseWrapper) -> tuple[str, str]:
-    """Return the quoted names of the table and of its column `key`, which is a reserved word."""
+    """`key` is a reserved word."""
     return connection.ops.quote_name(CompletionRecord._meta.db_table), connection.ops.quote_name("key")

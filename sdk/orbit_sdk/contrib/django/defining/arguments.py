@@ -8,11 +8,10 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.call_types import CallTypes
 
-_cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)  # The cache has room for as many tasks as one worker can have.
+_cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)
 
 
 def types_of(task: DjangoTask) -> CallTypes:
-    """Return the converter for the task's arguments and return value."""
     return _cached_types(task.func, takes_context=task.takes_context, decimals_are_json=False)
 
 
@@ -25,10 +24,7 @@ def encoded(task: DjangoTask, call: Call) -> Call:
 
 
 def restore_arguments(result: TaskResult, call: Call, *, must_fit: bool = False) -> None:
-    """Give the result's arguments their annotated types again, in place. The result was built from `call`.
-
-    An argument that does not fit its annotation stays JSON. With `must_fit`, it raises Fail instead.
-    """
+    """Restore the arguments' types in place. One that does not fit stays JSON, or with `must_fit` raises Fail."""
     if call.typed:
         types = types_of(result.task)
         restore = types.arguments if must_fit else types.readable_arguments

@@ -1,4 +1,4 @@
-"""Finds the *follower* of a Django task: the task that its option `on_failure` or `on_settled` names."""
+"""Finds the follow-up task that a Django task's option `on_failure` or `on_settled` names."""
 
 from inspect import Signature
 
@@ -11,14 +11,13 @@ from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
 
 
 def follower_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:
-    """Return the task that the option names, if the task has it. Raises ConfigError."""
     wanted = getattr(options_of(task, backend), option)  # a task, its dotted path or None
     if wanted is None:
         return None
     follower = known_task(wanted) if isinstance(wanted, str) else wanted
     if not isinstance(follower, OrbitTask):
         raise ConfigError(f"{option} must be a Django task on Orbit or its dotted path, not {wanted!r}")
-    # A pattern in TASK_OPTIONS can match the follower too. As its own follower, it could fail and follow forever.
+    # A pattern in TASK_OPTIONS can match the follow-up task too, which could then follow its own failures forever.
     return None if follower.module_path == task.module_path and option == ON_FAILURE else follower
 
 

@@ -17,8 +17,6 @@ _NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled", "on_failure",
 
 
 class HasOptions(Protocol):
-    """A backend of any kind, with its `OPTIONS`."""
-
     options: dict[str, Any]
 
 
@@ -27,10 +25,7 @@ class InvalidSetting(ConfigError):
 
 
 def options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptions:
-    """Return the options in effect: those of the decorator or `.using()`, then `TASK_OPTIONS`, then `DEFAULTS`.
-
-    The settings are those of `backend`, by default the task's own. Raises ConfigError.
-    """
+    """Return the options in effect: those of the decorator or `.using()`, then `TASK_OPTIONS`, then `DEFAULTS`."""
     settings = (backend or task.get_backend()).options
     options = _before_defaults(task, settings)
     if "DEFAULTS" in settings:
@@ -42,28 +37,26 @@ def options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptio
 def retry_on_applies_on_request(task: DjangoTask, backend: HasOptions) -> bool:
     """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`.
 
-    Under that policy, only `Retry` and the exceptions in `retry_on` repeat a task. A `retry_on` from `DEFAULTS` is
-    normally meant for tasks that are safe to repeat, so it is kept only if `DEFAULTS` has that policy too.
+    A `retry_on` from `DEFAULTS` is normally meant for tasks that are safe to repeat, so it is kept only if `DEFAULTS`
+    has that policy too.
     """
     settings = backend.options
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
 
 
 def _before_defaults(task: DjangoTask, settings: Mapping[str, Any]) -> TaskOptions:
-    """Return the task's own options, completed by the matching entries of `TASK_OPTIONS`."""
     options = own_options(task)
     for pattern in _matching_patterns(settings, task.module_path):
-        options = options.over(_options_for_pattern(settings, pattern))  # The options so far win over the pattern's.
+        options = options.over(_options_for_pattern(settings, pattern))
     return options
 
 
 def own_options(task: DjangoTask) -> TaskOptions:
-    """Return the options of the decorator and `.using()`. A task that was defined for another backend has none."""
+    """A task that was defined for another backend has none."""
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
 def checked_options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptions:
-    """Like `options_of`, but also raises ConfigError if the options contradict each other."""
     options = options_of(task, backend)
     options.check_for(task.func, takes_context=task.takes_context)
     return options
@@ -87,18 +80,16 @@ def setting_errors(settings: Mapping[str, Any]) -> Iterator[InvalidSetting]:
 
 
 def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[str]:
-    """Return the patterns in `TASK_OPTIONS` that match none of these task names. Raises InvalidSetting."""
     used = {pattern for path in paths for pattern in _matching_patterns(settings, path)}
     return [pattern for pattern in _patterns(settings) if pattern not in used]
 
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask) -> TaskOptions:
-    """Complete the options with the defaults. A default that the task cannot use is left out, and is no error."""
+    """A default that conflicts with another option, or needs one that is not set, is left out without an error."""
     usable = defaults.given()
     if not usable:
         return options
-    # Each rule drops a default that conflicts with another option, or that needs an option which is not set. `merged`
-    # is a live view, so a dropped default no longer counts for later rules.
+    # This is a live view, so a dropped default no longer counts for later rules.
     merged = ChainMap(options.given(), usable)
     is_async = iscoroutinefunction(task.func)
     if options.process or options.atomic or options.reconcile is not None:
@@ -134,7 +125,7 @@ def _retries_on_request(options: TaskOptions) -> bool:
 
 
 def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:
-    """Return the matching patterns by precedence: the exact name, then the longest. Of equal ones, the first wins."""
+    """The exact name has precedence, then the longest pattern, then the first."""
     matching = [pattern for pattern in _patterns(settings) if fnmatchcase(path, pattern)]
     return sorted(matching, key=lambda pattern: (pattern != path, -len(pattern)))
 

@@ -1,15 +1,9 @@
-"""Writes and reads the payload that carries the call of a Django task, and finds the task that a name refers to.
+"""Writes and reads the payload of a Django task's call, and finds the task that a name refers to.
 
-There are two shapes, and tasks of both may be queued at any time:
+A payload has `args`, `kwargs`, and optionally `typed`. One from the outbox also has the result's `id`, and one that an
+operator has written may omit `priority`.
 
-    {"id": …, "args": […], "kwargs": {…}, "priority": …}    sent through the outbox; `id` is the id of the result
-    {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
-
-Either can also have `typed` (see `Call`). A payload that an operator has written by hand may omit `priority`.
-
-Do not add members to ordinary payloads. Deployed workers refuse members that they do not know. Orbit also refuses a
-call that is sent again under its idempotency key if the payload has changed. A worker reads any other data from the
-outbox entry or from Orbit.
+Do not add members. Deployed workers refuse unknown ones, and Orbit refuses a repeated call whose payload has changed.
 """
 
 from collections.abc import Sequence
@@ -27,17 +21,13 @@ EXPECTED = 'the payload must be {"args": […], "kwargs": {…}}, with or withou
 _REQUIRED = {"args", "kwargs"}
 _PRIORITIES = range(-100, 101)
 
-# Every task that a backend has validated, by backend alias and module path. This is not kept in the backend, because
-# Django creates one of those for each thread.
+# Every validated task, by backend alias and module path. A backend cannot keep this, because each thread has its own.
 DECLARED_TASKS: dict[tuple[str, str], DjangoTask] = {}
 
 
 @dataclass(frozen=True)
 class Call:
-    """The arguments and Django's priority of one enqueued task.
-
-    `reference` is the id of the result, or None if the call bypassed the outbox.
-    """
+    """`reference` is the id of the result, or None if the call bypassed the outbox."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -53,7 +43,6 @@ class Call:
 
 
 def read_payload(payload: Any) -> Call | None:
-    """Return the call that a payload of either shape describes, or None if it is not the payload of a Django task."""
     if not isinstance(payload, dict) or payload.keys() - {"id", "priority", "typed"} != _REQUIRED:
         return None
     args, kwargs, priority = payload["args"], payload["kwargs"], payload.get("priority", 0)
@@ -69,7 +58,7 @@ def is_payload(payload: Any) -> bool:
 
 
 def known_task(path: str) -> DjangoTask | None:
-    """Return the project's task with this module path or alias, or None. Imports its module if necessary."""
+    """Return the task with this module path or alias, and import its module if necessary."""
     from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
 
     try:
@@ -84,7 +73,7 @@ def known_task(path: str) -> DjangoTask | None:
 
 
 def declared_task(path: str) -> DjangoTask | None:
-    """Return the task with this module path or alias among those that are imported already, or None."""
+    """Like `known_task`, among the tasks that are imported already."""
     for (_backend_alias, module_path), task in DECLARED_TASKS.copy().items():
         if module_path == path:
             return task

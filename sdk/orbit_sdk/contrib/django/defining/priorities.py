@@ -1,11 +1,8 @@
-"""Maps Django's priorities, −100 to 100, to the levels of an Orbit namespace. In both, larger is more urgent.
+"""Maps Django's priorities, −100 to 100, to levels: −9 to 9 under STRICT, and 0 to 9 under AGED.
 
-Under the policy STRICT, levels run from −9 to 9, and a higher one always goes first. Under AGED, they run from 0 to 9,
-and a task that has waited long enough overtakes more urgent ones.
-
-The steps are finest near 0, because projects mostly use small numbers. An AGED namespace has no level below 0, so
-there the default priority is level 1, which leaves level 0 for negative priorities. If the policy is not known, the
-default stays at 0: in a STRICT namespace, level 1 would always outrank the default of every other client.
+The steps are finest near 0, because projects mostly use small numbers. Under AGED, the default is level 1, which leaves
+level 0 for negative priorities. If the policy is not known, the default stays at 0: under STRICT, level 1 would always
+outrank the default of every other client.
 """
 
 from bisect import bisect_right
@@ -18,7 +15,6 @@ _AGED_DEFAULT = 1
 
 
 def orbit_priority(priority: int, policy: Policy | None) -> int:
-    """Return the level for a Django priority. With `policy` None, it is one that both kinds of namespace accept."""
     level = bisect_right(_LEVEL_STARTS, abs(priority))
     if policy is Policy.STRICT:
         return level if priority >= 0 else -level

@@ -13,7 +13,7 @@ Limits = dict[str, Any]  # keyword arguments of `create_queue` and `update_queue
 
 
 def declared_limits(options: Mapping[str, Any]) -> dict[str, Limits]:
-    """Return all limits of each listed queue, with None for those that it omits. Raises ConfigError."""
+    """Return all limits of each listed queue, with None for those that it omits."""
     given = options.get("QUEUE_LIMITS", {})
     if not isinstance(given, Mapping):
         raise ConfigError('QUEUE_LIMITS must be a dictionary, such as {"mail": {"max_running": 10}}')

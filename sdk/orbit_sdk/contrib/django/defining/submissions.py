@@ -1,13 +1,7 @@
 """Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
 
-Orbit and the outbox report a conflict if two submissions with one idempotency key differ. But the caller must not get a
-conflict for a difference that it has not made:
-
-- One call has several *forms*. Its payload has an `id` only if it went through the outbox. Its level depends on the
-  SDK's version, and on whether the process knew the namespace's priority policy.
-- A deploy between the two calls may have renamed the task or changed its options.
-
-`definition_of` collects what is needed to allow for both.
+One call has several *forms*. Its payload has an `id` only if it went through the outbox. Its level depends on the SDK's
+version, and on whether the process knew the namespace's priority policy.
 """
 
 import hashlib
@@ -40,7 +34,6 @@ _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 def submission_of(
     task: DjangoTask, call: Call, policy: Policy | None, options: TaskOptions | None = None
 ) -> SubmitTask:
-    """Return the submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError or TypeError."""
     payload = encoded(task, call).as_payload()
     template = call_builder(task, policy, options or options_of(task)).template(call.args, call.kwargs)
     return replace(template, payload=payload)
@@ -49,14 +42,12 @@ def submission_of(
 def call_builder(
     task: DjangoTask, policy: Policy | None, options: TaskOptions, scope: Scope = NO_TENANTS
 ) -> CallBuilder:
-    """Return the builder of the task's calls. `options` are those in effect."""
     priority = orbit_priority(task.priority, policy)
     base = SubmitTask(
         task.queue_name, task.module_path, None, VERSION, priority=priority, available_at=aware_run_after(task)
     )
     parameters = task_parameters(task)
-    # `unique=True` compares calls by their arguments, and leaves out those that equal their parameter's default. That
-    # needs to know which parameter gets each argument, which is less certain if middleware can insert arguments.
+    # The key of `unique=True` depends on which parameter gets each argument, and middleware can insert arguments.
     if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
         parameters = parameters.behind_middleware()
     return CallBuilder(base, options, parameters, scope)
@@ -69,7 +60,6 @@ def task_parameters(task: DjangoTask) -> Parameters:
 def check_arguments(
     task: DjangoTask, backend: HasOptions, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> None:
-    """Raise TypeError if the task's function certainly cannot be called with these arguments."""
     if not _checks_arguments.get():
         return
     # `call` comes from another module only if a subclass of Django's task has overridden it.
@@ -84,10 +74,7 @@ def check_arguments(
 
 @contextmanager
 def unchecked_arguments() -> Iterator[None]:
-    """Turn off `check_arguments` during the block, for a call that Orbit makes itself.
-
-    Nobody would see the TypeError of such a call, whereas a task that fails can be replayed.
-    """
+    """Skip the check for a call that Orbit makes. Nobody would see its TypeError, but a failed task can be replayed."""
     token = _checks_arguments.set(False)
     try:
         yield
@@ -96,14 +83,12 @@ def unchecked_arguments() -> Iterator[None]:
 
 
 def aware_run_after(task: DjangoTask) -> datetime | None:
-    """Return `task.run_after` as an aware datetime, or None. A naive one is in the project's time zone."""
     if task.run_after is None or timezone.is_aware(task.run_after):
         return task.run_after
     return timezone.make_aware(task.run_after, timezone.get_default_timezone())
 
 
 def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    """Return the other submissions that mean the same call under `key`. There are none unless it is a Django task."""
     # A submission from the outbox keeps its numbers as text. The round trip makes the priority a number.
     call = read_payload(decode(encode_text(task.payload)))
     if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
@@ -122,10 +107,8 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
 
 
 def definition_of(task: DjangoTask, options: TaskOptions) -> Definition:
-    """Return the task's aliases, and the options that this call has set with `using()`.
-
-    Under a repeated key, only these options can conflict, because a deploy may have changed the others. `options` are
-    those in effect for `task`.
+    """Under a repeated key, only the options of `using()` can conflict, because a deploy may have changed the
+    others.
     """
     declared = declared_task(task.module_path) or task
     overridden = []

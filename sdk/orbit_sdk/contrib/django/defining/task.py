@@ -1,7 +1,4 @@
-"""Defines `OrbitTask`, the class of a Django task on Orbit, and the exceptions that its results can name.
-
-The `@task` decorator creates the instances, and `options.py` merges their options with the settings.
-"""
+"""Defines `OrbitTask`, the class of a Django task on Orbit, and the exceptions that its results can name."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -35,7 +32,7 @@ from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.tags import TagSources
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
-TEST_BACKEND_MODULES = frozenset(  # the modules of Django's ImmediateBackend and DummyBackend, in either library
+TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", BACKPORT) for module in ("immediate", "dummy")
 )
 _NOT_OPTIONS = ("func", "run_after", "_cleared", "_added_tags")  # fields that a user does not pass to the decorator
@@ -63,10 +60,7 @@ class OrbitTaskExpired(Exception):
 
 
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
-    """A task whose fields can be loaded on first access.
-
-    It declares the slot for `DeferredFields`, because a dataclass with `slots=True` has slots only for its fields.
-    """
+    """Declares the slot for `DeferredFields`, because a dataclass with `slots=True` has slots only for its fields."""
 
     __slots__ = ("_load_deferred",)
 
@@ -130,7 +124,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
     if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelled attribute.
 
         def __getattr__(self, name: str) -> Any:
-            if name in DJANGO_TASK_METHODS:  # Celery's methods, such as `delay`, each with advice
+            if name in DJANGO_TASK_METHODS:
                 raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
             return DeferredFields.__getattr__(self, name)
 
@@ -150,8 +144,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
 
         for_orbit = {name: value for name, value in changes.items() if value is not None and name != "tags"}
-        # `using(debounce=None)` must also overrule a `debounce` from the settings, so `_cleared` records its name. What
-        # an earlier `using()` has turned off stays off, unless this call sets it again.
+        # What an earlier `using()` has turned off stays off, unless this call sets it again.
         cleared_earlier = dict.fromkeys(self._cleared)
         cleared = cleared_by(cleared_earlier | changes)
         for name in cleared:
@@ -183,7 +176,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             return await sync_to_async(self.enqueue_many)(calls)
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Set a schedule, or delete it for None. Django's backends for tests ignore this, like a declared schedule."""
+        """Django's backends for tests ignore this, like a declared schedule."""
         backend = self.get_backend()
         if hasattr(backend, "change_schedule"):
             backend.change_schedule(self, name, schedule)
@@ -213,7 +206,6 @@ class OrbitTask(_DeferrableTask, Schedulable):
         return self._own_result(await self.get_backend().aget_result(result_id))
 
     def _own_result(self, result: TaskResult) -> TaskResult:
-        """Return the result, or raise TaskResultMismatch if it belongs to another task."""
         # Django makes the same check, but an `except` clause for the backport would not catch Django's exception.
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
@@ -227,10 +219,7 @@ def _declared_task(task: OrbitTask) -> OrbitTask | None:
 
 
 def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
-    """Import the task at `path`, and return a copy with the pickled changes.
-
-    Stored pickles refer to this function by its name. It does not validate, because the settings may have changed.
-    """
+    """Stored pickles refer to this function by name. It does not validate, because the settings may have changed."""
     task: DjangoTask = copy_task(import_string(path))
     for name, value in changes.items():
         object.__setattr__(task, name, value)
@@ -238,10 +227,7 @@ def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
 
 
 def copy_task[T: DjangoTask](task: T) -> T:
-    """Return a shallow copy of a task of any backend.
-
-    On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail.
-    """
+    """On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail."""
     copied = object.__new__(type(task))
     for member in fields(task):
         object.__setattr__(copied, member.name, getattr(task, member.name))
@@ -250,7 +236,6 @@ def copy_task[T: DjangoTask](task: T) -> T:
 
 @contextmanager
 def as_invalid_task(task: DjangoTask) -> Iterator[None]:
-    """Raise an error in the options of `task` as Django's exception for an invalid task, with the task's name."""
     try:
         yield
     except UnknownOption:  # It stays a TypeError, like any other unexpected keyword argument.

@@ -1,8 +1,7 @@
 """Activates a task's tenant for code that runs outside the task's middleware, such as a signal's receivers.
 
-A project activates its tenant in one item of `MIDDLEWARE`. Only that item is entered here, because the others time or
-report attempts. The first activation in a process finds it, by entering each item until `CURRENT_TENANT` returns the
-tenant.
+Only the item of `MIDDLEWARE` that activates tenants is entered, because the others time or report attempts. A process
+finds it once, by entering each item until `CURRENT_TENANT` returns the tenant.
 """
 
 import asyncio
@@ -35,8 +34,6 @@ class _NeedsAttempt(AttributeError):
 
 
 class _TenantContext:
-    """The context that the middleware gets. It has `tenant`, and the attributes of `attempt` if there is one."""
-
     def __init__(self, tenant: str, attempt: Any = None) -> None:
         self.tenant = tenant
         self._attempt = attempt
@@ -51,11 +48,7 @@ class _TenantContext:
 
 @contextmanager
 def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object = None) -> Iterator[None]:
-    """Run the block with the tenant. `attempt` is a task's context.
-
-    The middleware does not see the block's exceptions. If no middleware activates the tenant, the tasks that the block
-    enqueues still get it.
-    """
+    """The middleware does not see the block's exceptions. If none activates the tenant, new tasks still get it."""
     if tenant is None or tenants.tenant_function(settings) is None:
         yield
         return
@@ -68,7 +61,6 @@ def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object =
 
 
 def in_thread_pools(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> AbstractContextManager[None]:
-    """Return a context manager that activates the tenant for the functions that its block gives to thread pools."""
     if tenant is None or settings.get("CURRENT_TENANT") is None:
         return nullcontext()
     activation = partial(activated, settings, tenant, attempt)
@@ -77,7 +69,6 @@ def in_thread_pools(settings: Mapping[str, Any], tenant: str | None, attempt: ob
 
 @contextmanager
 def during_attempt(activation: Activation) -> Iterator[None]:
-    """Make `of_attempt` use this activation in the block."""
     token = _of_attempt.set(activation)
     try:
         yield
@@ -130,7 +121,6 @@ def _main_settings() -> Mapping[str, Any]:
 
 
 def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitStack:
-    """Enter the middleware that activates the tenant, if there is one. Closing the result exits it."""
     from orbit_sdk.tasks.execution import load_middleware  # It loads much of the worker, unlike the rest of enqueue().
 
     items = settings.get("MIDDLEWARE", ())

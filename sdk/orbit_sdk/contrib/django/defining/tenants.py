@@ -1,10 +1,8 @@
 """Keeps the tasks of a project's tenants apart.
 
-A tenant's task has the tag `tenant:ID`, which Orbit passes on to its children, replays and follow-up tasks. Its keys
-and its other tags begin with the *prefix* `tenant:ID/`. The code that enqueues a call passes them through the `Scope`
-from `current_scope`.
-
-These formats must never change: during a deploy, two versions of the SDK must give one call the same keys.
+A tenant's task has the tag `tenant:ID`, which its children, replays and follow-up tasks inherit. Its keys and its other
+tags begin with the *prefix* `tenant:ID/`. These formats must never change: during a deploy, two versions of the SDK
+must give one call the same keys.
 """
 
 import re
@@ -78,8 +76,7 @@ class _OfTenant(Scope):
         names = [tag if tag in inherited else self.name(tag) for tag in tags]
         stored = list(dict.fromkeys([_tag_of(self.tenant), *names]))
         if len(stored) > TAGS_MAX:
-            # The tenant's tag, which comes first, is one too many. A follow-up task must still be enqueued, so it gives
-            # up the last tag that it has inherited. Any other call is refused.
+            # A follow-up task must still be enqueued, so it gives up an inherited tag to make room for the tenant's.
             droppable = [tag for tag in stored[1:] if tag in inherited]
             if not droppable:
                 raise ConfigError(f"tags must have at most {TAGS_MAX - 1} different tags beside that of the tenant")
@@ -102,7 +99,6 @@ _default_tenant: ContextVar[str | None] = ContextVar("orbit_default_tenant", def
 
 
 def current_scope(settings: Mapping[str, Any]) -> Scope:
-    """Return the scope of a call that is made now. Raises ConfigError."""
     function = tenant_function(settings)
     if function is None:
         return NO_TENANTS
@@ -115,7 +111,6 @@ def current_scope(settings: Mapping[str, Any]) -> Scope:
 
 
 def scope_of_child(settings: Mapping[str, Any], parent_tags: Iterable[str]) -> Scope:
-    """Return the scope of a child: its parent's, or the current one if the parent has no tenant. Raises ConfigError."""
     function = tenant_function(settings)
     of_parent = tenant_in(parent_tags)
     if function is None or of_parent is None:
@@ -135,7 +130,7 @@ def tenant_in(tags: Iterable[str]) -> str | None:
 
 @contextmanager
 def following(key: str, tags: Collection[str]) -> Iterator[None]:
-    """Give the follow-up task with this idempotency key the tenant of the task that it follows, which has `tags`."""
+    """Give a follow-up task the tenant of its cause, which has `tags`."""
     token = _follow_up.set(_FollowUp(key, tags))
     try:
         yield
@@ -158,13 +153,11 @@ def defaulting_to(tenant: str) -> Iterator[None]:
 
 
 def is_active(settings: Mapping[str, Any], tenant: str) -> bool:
-    """Whether the project has activated this tenant. Raises ConfigError."""
     function = tenant_function(settings)
     return function is not None and _active_tenant(function) == tenant
 
 
 def tenant_function(settings: Mapping[str, Any]) -> Callable[[], object] | None:
-    """Return the function that the option CURRENT_TENANT names, if it is set. Raises ConfigError."""
     path = settings.get("CURRENT_TENANT")
     if path is None:
         return None
@@ -178,7 +171,6 @@ def tenant_function(settings: Mapping[str, Any]) -> Callable[[], object] | None:
 
 
 def _active_tenant(function: Callable[[], object]) -> str | None:
-    """Call the project's function, and return its tenant's ID as text. Raises ConfigError."""
     tenant = function()
     if tenant is None:
         return None

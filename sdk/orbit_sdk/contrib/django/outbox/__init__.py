@@ -8,15 +8,13 @@ The `TASKS` backend's `enqueue()` writes to the outbox. To submit a task that is
 
 `manage.py orbit` relays committed entries to Orbit. The idempotency key prevents duplicates if the relay crashes.
 
-Start with `entries.py`. The modules use these terms:
-
 - An *entry* stores one submission as JSON, its *request*, under an idempotency key, its *key*. Its *reference* is the
   start of the key's digest.
 - A *command* is the row of a cancel, a signal or a change of a schedule.
-- An unsent entry is *superseded* if a newer debounced call has replaced it. A relay eventually *prunes* (deletes) sent
-  entries.
-- The arguments `alias` and `using` name a database. `backend` is the alias in TASKS whose relay sends the row, by
-  default the main one.
+- An unsent entry is *superseded* if a newer debounced call has replaced it. A relay eventually *prunes* sent entries.
+- `alias` and `using` name a database. `backend` is the alias in TASKS whose relay sends the row.
+
+Functions write in the caller's transaction.
 """
 
 # The backend imports this package before the models can be loaded.

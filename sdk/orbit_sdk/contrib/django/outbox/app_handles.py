@@ -1,9 +1,6 @@
-"""Sends the tasks of an App through the outbox of a Django project (`Config(outbox=True)`).
+"""Sends the tasks of an App through the outbox (`Config(outbox=True)`).
 
-`orbit_sdk.app` does not depend on Django, so `apps.py` registers the class `OutboxHandle` as its `OutboxWriter`.
-
-The instances are the handles that callers get. A handle reads the task's entry until a relay has sent it, and then asks
-Orbit. It must also work after the entry is pruned.
+`orbit_sdk.app` does not depend on Django, so the class `OutboxHandle` is registered as its `OutboxWriter`.
 """
 
 from collections.abc import Callable, Sequence
@@ -55,19 +52,17 @@ class OutboxHandle(TaskHandle[Any]):
 
     @classmethod
     def write(cls, app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
-        """Write the call to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
         (earlier,) = write_call(call, definition).earlier
         return cls(app, reference_of(call.key), deduplicated=earlier is not None)
 
     @classmethod
     def write_many(cls, app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
-        """Like `write` for each call, but all or none."""
         pairs = zip(calls, write_calls(calls, definition).earlier, strict=True)
         return [cls(app, reference_of(call.key), deduplicated=earlier is not None) for call, earlier in pairs]
 
     @classmethod
     def find(cls, app: App, result_id: str) -> Found:
-        """Look up a task in the outbox, or else in Orbit, which may keep it for longer. Raises NotFound."""
+        """Look up a task in the outbox, or else in Orbit, which may keep it for longer."""
         handle = cls(app, result_id)
         entry = outbox.find(result_id)
         task = handle._reader().task(result_id) if entry is None else outbox.decode_request(entry.request)
@@ -83,12 +78,10 @@ class OutboxHandle(TaskHandle[Any]):
 
     @staticmethod
     def write_schedule_change(name: str, change: ScheduleChange) -> None:
-        """Store the change of a schedule in the current transaction, for a relay to deliver."""
         schedule_changes.store(name, change)
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:
-        """Run a blocking function for async code, in the thread that has the caller's database connection."""
         return await sync_to_async(function)()
 
     def __repr__(self) -> str:
@@ -130,7 +123,7 @@ class OutboxHandle(TaskHandle[Any]):
             return super().get(seconds_left)
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
-        """Like `outbox.wait_until_sent`, but ask Orbit if the entry is missing, because it may have been pruned."""
+        """A missing entry may have been pruned, so Orbit is asked then."""
         if outbox.find(self.reference) is None:
             try:
                 return self._reader().task(self.reference).task_id, timeout
@@ -159,7 +152,7 @@ class OutboxHandle(TaskHandle[Any]):
 
 
 def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
-    """Return the state of a task that is only in the outbox, or None if Orbit has accepted or refused it."""
+    """Return None if Orbit has accepted or refused the task."""
     if entry.has_ended_canceled:
         return TaskState.CANCELED
     if entry.state != OutboxState.PENDING:  # A canceled entry counts as waiting until its tombstone is sent.

@@ -38,13 +38,13 @@ _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.valu
 
 
 class NewEntry(NamedTuple):
-    """An entry to write. `is_new` is true for a generated key, which cannot be in the outbox yet."""
+    """`is_new` is true for a generated key, which cannot be in the outbox yet."""
 
     key: str
     is_new: bool
     request: str
     priority: int
-    keys: EntryKeys = NO_KEYS  # the grouping columns
+    keys: EntryKeys = NO_KEYS
     due_at: datetime | None = None  # by default, the time of the write
 
 
@@ -62,7 +62,7 @@ def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
 
     def encode(payload: Any) -> str:
         try:
-            text = encode_text(payload, level=2)  # The payload is nested inside the request.
+            text = encode_text(payload, level=2)
         except InvalidJson as error:
             raise InvalidRequest("task", str(error)) from None
         if _size(text) > PAYLOAD_BYTES_MAX:
@@ -79,11 +79,7 @@ def add_many(
     *,
     backend: str | None = None,
 ) -> Written:
-    """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
-
-    A key that is taken must stand for the same call (see `outbox.require_same_call`). `other_forms(index)` returns the
-    other forms of `entries[index]`.
-    """
+    """Raises OutboxConflict unless a key that is taken stands for the same call, or one of `other_forms(index)`."""
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
         existing_by_key = _stored([entry.key for entry in entries if not entry.is_new], alias)
@@ -114,10 +110,7 @@ def add_many(
 
 
 def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
-    """Write one entry with a generated key, and return its time. Raises InvalidRequest.
-
-    This is faster than `outbox.add`, because it usually builds no model instance.
-    """
+    """Write one entry with a generated key, usually without a model instance, and return its time."""
     has_related_rows = task.sensitive or task.tags or task.sequence_key
     if has_related_rows:  # Rows in other tables need the entry's ID, which the plain INSERT does not return.
         return outbox.add(key, task, is_new=True, backend=backend).created_at
@@ -130,7 +123,7 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
 
 
 def _add_related_rows(inserted: Sequence[NewEntry], alias: str) -> None:
-    """Write the entries' rows in other tables. They contain the entries' IDs, so the entries are read back."""
+    """These rows contain the entries' IDs, so the entries are read back."""
     sensitive_keys = [entry.key for entry in inserted if is_sensitive(entry.request)]
     if sensitive_keys:
         outbox.schedule_erasures(_stored(sensitive_keys, alias).values(), alias)
@@ -196,8 +189,8 @@ def _insert_unless_taken(
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
     """Sort the entries by the digests of their keys, so that transactions that insert the same keys do not deadlock.
 
-    Relays send entries by due time, so due times that are a microsecond apart preserve the order of the calls. Within a
-    sequence, relays go by ID instead. Its calls are therefore sorted by the sequence key, and the sort is stable.
+    Due times that are a microsecond apart preserve the order of the calls. Within a sequence, relays go by ID instead,
+    so its calls are sorted stably by the sequence key.
     """
     with_due_times = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
@@ -207,7 +200,7 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 
 def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None:
-    """Give debounced entries their IDs as positions, in the order of the calls, which `_in_lock_order` has changed."""
+    """Give debounced entries their IDs as positions, in the order of the calls instead of the lock order."""
     if len({entry.keys.burst for entry in debounced}) == len(debounced):  # No two of them compete.
         return
     stored = _stored([entry.key for entry in debounced], alias)
@@ -246,7 +239,6 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
 
 
 def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
-    """Split the entries into lists that each fit one INSERT statement."""
     part: list[NewEntry] = []
     bytes_left = STATEMENT_BYTES
     for entry in entries:

@@ -1,8 +1,4 @@
-"""Writes the calls of Django tasks, App tasks and flows to the outbox, in the current transaction.
-
-A call that repeats a key gets the earlier entry if it is the same call (see `orbit_sdk.tasks.repeated_calls`), and
-otherwise OutboxConflict.
-"""
+"""Writes the calls of Django tasks, App tasks and flows. A repeat of the same call gets the earlier entry."""
 
 from collections.abc import Sequence
 
@@ -16,7 +12,7 @@ from orbit_sdk.tasks.repeated_calls import Definition
 
 
 def write_call(call: Outgoing, definition: Definition, backend: str | None = None) -> batches.Written:
-    """Write one call, with fewer statements than `write_calls`. Raises InvalidRequest or OutboxConflict."""
+    """Write one call, with fewer statements than `write_calls`."""
     submission = call.submission
     if call.is_new:
         return batches.Written(batches.add_new(call.key, submission, backend=backend), [None])
@@ -31,7 +27,7 @@ def write_call(call: Outgoing, definition: Definition, backend: str | None = Non
 
 
 def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str | None = None) -> batches.Written:
-    """Write all calls or none. Raises InvalidRequest or OutboxConflict, which names the call."""
+    """Write all calls or none."""
     new_entries = []
     template = None
     for index, call in enumerate(calls):

@@ -1,9 +1,6 @@
-"""Stores the cancels of several tasks with three statements, in the caller's transaction.
+"""Stores the cancels of up to `CANCELS_MAX` tasks with three statements.
 
-Relays send canceled entries as tombstones. Even an unsent entry needs a cancel command, because a relay may be sending
-it at this moment.
-
-Callers pass at most `CANCELS_MAX` (`shared/outbox/commands.py`) tasks at a time.
+Even an unsent entry needs a cancel command, because a relay may be sending it at this moment.
 """
 
 from collections.abc import Collection, Mapping
@@ -21,13 +18,11 @@ from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
 from orbit_sdk.shared.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 
-# Tells `atomic/holds.py` of new commands, because the plain SQL of `store` sends no `post_save`.
+# Announces new commands, because plain SQL sends no `post_save`.
 stored = Signal()
 
 
 class Entry(NamedTuple):
-    """The columns of an outbox entry that a cancel needs."""
-
     pk: int
     state: str
     destination: str
@@ -61,10 +56,9 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
 
 
 def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload | None, destination: str) -> None:
-    """Mark the tasks' unsent entries as canceled, and insert a cancel command for each task.
+    """Mark the unsent entries as canceled, and insert a cancel command for each reference or task ID in `tasks`.
 
-    `tasks` maps each reference or task ID to its entry, or to None. `destination` is for the tasks without an entry.
-    `reason` is stored as the commands' payload. A `tree_cancels.Payload` cancels the tasks' descendants too.
+    `destination` is for the tasks without an entry. A `tree_cancels.Payload` cancels the descendants too.
     """
     if not tasks:
         return
@@ -72,7 +66,7 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
     now = connection.ops.adapt_datetimefield_value(created_at)
     # An entry that Orbit refused is canceled too, or an operator could send it again.
     unsent_ids = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
-    rows: list[tuple[str, int | None, str]] = []  # each command's reference, entry ID and destination
+    rows: list[tuple[str, int | None, str]] = []
     for reference, entry in tasks.items():
         if entry is None:
             rows.append((reference, None, destination))

@@ -13,9 +13,8 @@ _WHOLE_REQUEST = "request"  # reported in place of a member's name if a request 
 
 
 def different_members(stored: str, request: str, destination: str) -> list[str]:
-    """Return the names of the JSON members in which two requests differ.
+    """Return the names of the JSON members in which two requests differ. Numbers count as written.
 
-    The order of an object's members does not matter, numbers count as written, and an omitted option is its default.
     Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
     """
     if stored == request:
@@ -25,7 +24,7 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
         both = [decode(erased(text), numbers=Numbers.LITERAL) for text in (stored, request)]
         if not all(isinstance(members, dict) for members in both):
             return [_WHOLE_REQUEST]
-        policy = policy_of(destination)  # None if this process does not know it
+        policy = policy_of(destination)
         first = _canonical_members(both[0], policy)
         second = _canonical_members(both[1], policy)
     except InvalidJson:  # A damaged entry equals no valid request.
@@ -38,7 +37,6 @@ def _canonical_members(members: dict[str, Any], policy: Policy | None) -> dict[s
 
 
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
-    """Return a request's members as they are compared: with defaults, and without those that do not count."""
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
     # Orbit leaves these two members out when it compares requests.
     complete.pop("restore_token", None)
@@ -51,8 +49,7 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
         complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
         complete.setdefault("delay_ms", 0)
-    # An omitted priority means 0 only under the default policy, AGED, and without a parent. Otherwise the task gets the
-    # priority of its queue, its namespace or its parent.
+    # Otherwise, a task without a priority gets that of its queue, its namespace or its parent.
     if policy is Policy.AGED and "parent_task_id" not in members:
         complete.setdefault("priority", 0)
     return complete
@@ -64,7 +61,6 @@ def _complete_retry(retry: Any) -> Any:
     if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
         return {"max_attempts": 1, **retry}
     initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
-    # A `Literal` is a JSON number that was kept as it was written.
     exceeds_default_max = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
     return {
         "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,

@@ -29,10 +29,7 @@ _log = logging.getLogger("orbit_sdk.outbox")
 
 
 class OutboxControl:
-    """Implements `Control` for one task's result or handle.
-
-    Each request is stored as a command. If there is no open transaction and Orbit has the task, the command is also
-    delivered at once, so that the caller gets Orbit's answer.
+    """Stores each request as a command, and delivers it at once if there is no open transaction and Orbit has the task.
 
     `client` is called only for that delivery, because a web process may have no credentials.
     """
@@ -44,7 +41,6 @@ class OutboxControl:
         self._alias = entries.database()
 
     def cancel(self, reason: str | None, *, children: bool | None = None) -> Task | None:
-        """Store a cancel. Return the task if the cancel could be delivered at once, or else None."""
         payload: str | tree_cancels.Payload | None = reason
         if children is not False:
             payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=children is None)
@@ -61,7 +57,6 @@ class OutboxControl:
         return self._deliver_now(entry, command)
 
     def signal(self, name: str, payload: Any) -> None:
-        """Store a signal, and deliver it at once if possible. Raises an OrbitError if it is refused."""
         text = encode_text(payload)
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)
@@ -74,14 +69,12 @@ class OutboxControl:
         self._deliver_now(entry, command)
 
     def id_in_orbit(self) -> str | None:
-        """Return the ID by which Orbit knows the task, or None if its entry has not been sent."""
         entry = entries.find(self._reference)
         if entry is None:
             return self._reference
         return entry.task_id or None
 
     def refusals(self) -> list[Refusal]:
-        """Return the task's cancels and signals that Orbit refused, oldest first."""
         refused = self._commands.filter(state=OutboxState.REFUSED).order_by("id")
         return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
 
@@ -104,13 +97,12 @@ class OutboxControl:
         return by_reference.get(self._reference)
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
-        """Return the error that the signal is certain to get, if that is known without asking Orbit."""
+        """Return the error that the signal is certain to get, without asking Orbit."""
         if entry is not None and _is_unsent(entry) and (entry.canceled_at or entry.state == OutboxState.REFUSED):
             cause = entries.CANCELED_MESSAGE if entry.canceled_at else entry.error_message
             message = f"the task cannot receive a signal: {cause}"
             return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
-        # A signal cannot be sent again with another payload. Names are compared in Python, because the database's
-        # collation may ignore case.
+        # Names are compared in Python, because the database's collation may ignore case.
         pending = self._commands.filter(state=OutboxState.PENDING)
         for earlier_name, earlier_text in pending.values_list("name", "payload"):
             if earlier_name == name and decode(earlier_text) != decode(text):
@@ -129,11 +121,7 @@ class OutboxControl:
         )
 
     def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
-        """Deliver the command if possible, and return the task if it was a cancel. Raises Orbit's final refusal.
-
-        The command is left to a relay if it is uncommitted, if an earlier row must be sent first, or if a failure may
-        be temporary.
-        """
+        """Deliver the command, or else leave it to a relay. Return the task if it was a cancel."""
         if not self._is_autocommit() or _is_unsent(entry) or self._has_pending_before(command):
             wake_relay_on_commit(self._alias, command.destination)
             return None
@@ -153,7 +141,6 @@ class OutboxControl:
 
     @without_retries()
     def _send(self, command: OutboxCommand, task_id: str | None) -> Task | None:
-        """Make the request that a stored cancel or signal stands for. `task_id` is None if the task has no entry."""
         client = self._client()
         task_id = task_id or client.get_task(self._reference).task_id
         if command.action == OutboxCommand.Action.SIGNAL:

@@ -38,7 +38,7 @@ from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
 CANCELED_MESSAGE = "The task was canceled before it left the outbox."
-# The HTTP status for each code of a refusal, because an entry does not store it. Any other code gets 409.
+# An entry does not store the HTTP status of its refusal.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
 _WAITS_FOR_BY_CODE = {
     "QUEUE_FULL": "room in its queue",
@@ -56,7 +56,7 @@ class OutboxConflict(OrbitError):
 
 
 def database() -> str:
-    """Return the alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
+    """Reads use this alias too, because a replica may not have an entry yet."""
     alias: str = router.db_for_write(OutboxEntry)
     return alias
 
@@ -86,17 +86,13 @@ def new_key() -> str:
 def add(
     key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
 ) -> OutboxEntry:
-    """Write a submission, in the current transaction if there is one. Raises InvalidRequest or OutboxConflict.
-
-    Set `is_new` only if the key has never been used.
-    """
+    """Write a submission. Set `is_new` only if the key has never been used."""
     return get_or_add(key, task, using=using, is_new=is_new, backend=backend)[0]
 
 
 def get_or_add(
     key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
 ) -> tuple[OutboxEntry, bool]:
-    """Like `add`, but also return whether this call created the entry."""
     alias = using or database()
     request = encode_request(task)
     destination = destination_of(backend)
@@ -127,7 +123,7 @@ def _add_related_rows(entry: OutboxEntry, task: SubmitTask, alias: str) -> None:
 
 
 def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
-    """Have a relay erase the arguments of these sensitive entries. Call it in the transaction that writes them."""
+    """Have a relay erase the arguments of these sensitive entries."""
     commands = [
         OutboxCommand(
             reference=reference_of(entry.key),
@@ -162,7 +158,6 @@ def new_entry(
 
 
 def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
-    """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
     if is_workflow_key(entry.key):  # The key alone says which of a workflow's calls this is.
         return
     if alias_in(stored.destination) != alias_in(entry.destination):
@@ -173,9 +168,8 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 
 
 def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
-    """Raise OutboxConflict unless the stored entry is the same call as one of `forms`.
+    """Raise OutboxConflict unless the stored entry is the same call as one of `forms`, the current one first.
 
-    `forms` has the ways to encode the call, for example those of different releases, beginning with the current one.
     Options that come from the task's `definition` may differ, because a deploy may have changed the decorator.
     """
     differences = []
@@ -188,10 +182,7 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
 
 
 def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
-    """Return the members that an OutboxConflict names: those of the comparison that came closest.
-
-    `differences` has the members that differ in each comparison, beginning with the exact one.
-    """
+    """Return the members of the comparison that came closest. The first of `differences` is the exact one."""
     closest = min(differences, key=len)
     causes = set(closest)
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
@@ -215,8 +206,7 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
     if definition is None:
         return
     if stored.state == OutboxState.REFUSED and not stored.has_ended_canceled:
-        # A deploy may have corrected the option for which Orbit refused the entry. The entry still has the old one
-        # and will not run, so the caller must get a conflict.
+        # A deploy may have corrected the refused option, but the entry will not run, so the caller needs a conflict.
         return
     try:
         original = decode_request(stored.request)
@@ -232,11 +222,7 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
 
 
 def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
-    """Return copies of `task` that have the priority of the `original` call, for a comparison.
-
-    Django's priority is in the payload. A deploy that changes it in the decorator therefore changes the payload too,
-    which must not count as a conflict.
-    """
+    """Django's priority is in the payload, so a deploy that changes it changes the payload too. That is no conflict."""
     if "priority" not in task.payload:  # It is not a Django task.
         return [task]
     priorities: list[object]
@@ -261,10 +247,7 @@ def sending_priority(task: SubmitTask) -> int:
 
 
 def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
-    """Return the entry that has this key, inserting `entry` if there is none.
-
-    If another open transaction has inserted the key, the unique index makes this one wait for its end.
-    """
+    """If another open transaction has inserted the key, the unique index makes this one wait for its end."""
     vendor = connections[alias].vendor
     same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
     # On SQLite, the insert comes first: a transaction that has read fails instead of waiting for another writer.
@@ -315,7 +298,6 @@ def find(reference: str) -> OutboxEntry | None:
 
 
 def superseded_by(reference: str) -> str | None:
-    """Return the reference of the entry that replaced this one before it was sent, if any."""
     entry = find(reference)
     return None if entry is None else entry.superseded_by
 
@@ -339,7 +321,6 @@ def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
 
 
 def resendable(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
-    """Return those of `entries` that Orbit has refused, and that nobody has canceled."""
     # The last condition follows from the others. PostgreSQL needs it to use the index `orbit_outbox_refused`.
     return _refused_by_orbit(entries).filter(canceled_at=None).exclude(error_code="CANCELED")
 
@@ -351,11 +332,7 @@ def _refused_by_orbit(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
 
 
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
-    """Wait until the entry is sent. Return the Orbit task ID and the remainder of `timeout`, in seconds.
-
-    Raises WaitTimeout, or ApiError if Orbit rejected the entry. Raises TransactionManagementError inside a transaction,
-    because entries are sent only after the commit.
-    """
+    """Return the task's ID and the remainder of `timeout`. Raises WaitTimeout, or ApiError if Orbit refused it."""
     deadline = None if timeout is None else time.monotonic() + timeout
     pauses = poll_pauses(longest=0.25)
     while True:
@@ -380,7 +357,6 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 
 
 def canceled_message(entry: OutboxEntry) -> str:
-    """Return why an entry has ended without a task."""
     return entry.error_message if entry.superseded_by else CANCELED_MESSAGE
 
 
@@ -424,7 +400,6 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
 
 
 def encode_request(task: SubmitTask) -> str:
-    """Serialize a request for storage. Raises InvalidRequest if it cannot be sent."""
     try:
         if len(encode_text(task.payload).encode()) > PAYLOAD_BYTES_MAX:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
@@ -435,7 +410,7 @@ def encode_request(task: SubmitTask) -> str:
 
 
 def decode_request(text: str) -> SubmitTask:
-    """Parse a stored request. Numbers in the payload keep every digit. Raises InvalidRequest."""
+    """Numbers in the payload keep every digit."""
     try:
         members = decode(text)
         if isinstance(members, dict) and "payload" in members:

@@ -12,10 +12,9 @@ from orbit_sdk.shared.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUE
 
 
 class EntryKeys(NamedTuple):
-    """The values of an entry's two grouping columns.
+    """`fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits.
 
-    `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits. `burst`
-    identifies the entry's debounce group: the calls with the same queue, handler and debounce key.
+    `burst` is the column that identifies the entry's debounce group.
     """
 
     fairness_hash: int = 0
@@ -26,7 +25,6 @@ NO_KEYS = EntryKeys()
 
 
 def keys_of(task: SubmitTask) -> EntryKeys:
-    """Compute the grouping columns of a submission that `entries.encode_request` accepts."""
     key_hash = 0 if task.fairness_key is None else _hash(task.fairness_key, KEY_BITS)
     # FIRST_WITH_QUEUE is one high bit. It tells these values from those of older releases, which hash only the key.
     fairness_hash = FIRST_WITH_QUEUE + (_hash(task.queue, QUEUE_BITS) << KEY_BITS) + key_hash

@@ -8,8 +8,7 @@ from orbit_sdk.shared.outbox.sequences import sequence_key_in
 
 
 def add_places(entries: Iterable[OutboxEntry], alias: str) -> None:
-    """Record the place of each entry in its sequence. Call it in the transaction that writes the entries."""
-    # `reference_of` serves only as a short hash here. The IDs of the entries give their order in the sequence.
+    # `reference_of` serves only as a short hash. The entries' IDs give their order in the sequence.
     places = [
         OutboxPlace(id=entry.pk, digest=reference_of(f"{entry.destination}\n{sequence_key_in(entry.request)}"))
         for entry in entries

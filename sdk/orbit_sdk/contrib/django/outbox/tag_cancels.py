@@ -1,10 +1,7 @@
 """Cancels all tasks with a tag through the outbox.
 
-It stores a cancel for each task that has the tag now, in the outbox or in Orbit. Tasks that get the tag later are thus
-unaffected, without any comparison of times.
-
-The follow-up tasks of canceled tasks are spared. They inherit the tag, so a repeated cancel would otherwise cancel them
-too. The key of a follow-up's entry contains the ID of the task that caused it.
+It stores a cancel for each task that has the tag now, so later ones are unaffected without any comparison of times. The
+follow-up tasks of canceled tasks are spared: they inherit the tag, so a repeated cancel would reach them.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -32,7 +29,6 @@ _ENTRIES_PER_TASK = 100  # Reading a task costs about as much as reading this ma
 
 
 def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: str) -> None:
-    """Store a cancel for each task with the tag and for its descendants, in the caller's transaction."""
     alias = entries.database()
     with transaction.atomic(using=alias):
         entries.begin_writing(alias)
@@ -43,11 +39,11 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
 
 
 def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, cancels.Entry | None]]:
-    """Return what needs a cancel: (task ID, None) for a task in Orbit, and (reference, entry) for an unsent one."""
+    """Return (task ID, None) for each task in Orbit, and (reference, entry) for each unsent one."""
     tagged_entries = UnsentEntries(tag, destination)
     # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
     unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
-    parent_id_by_task = reader.cancelable_with_tag(tag)  # The parent's ID is None for a task that is not a child.
+    parent_id_by_task = reader.cancelable_with_tag(tag)
 
     calls = [(key, "") for key in unsent_keys]
     calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
@@ -65,7 +61,6 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
 
 
 def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
-    """Return the keys of the entries that can be canceled, and the entries by reference, oldest first."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & (Q(canceled_at=None) | Q(error_code=CANCEL_REFUSED))
     rows = sorted(tagged_entries.columns(CURRENT, is_cancelable, "pk", "key", "state"))
@@ -80,12 +75,11 @@ def _sent_follow_ups(
     destination: str,
     parent_id_by_task: Mapping[str, str | None],
 ) -> list[tuple[str, str]]:
-    """Return the key and the task ID of every follow-up among these tasks and their parents, and possibly of others.
+    """Return the key and the task ID of at least every follow-up among these tasks and their parents.
 
-    If the tag has many entries but few unfinished tasks, it is cheaper to look up each task's entry than to search all.
+    If the tag has many entries but few unfinished tasks, it is cheaper to look up each task's entry.
     """
-    # Child tasks bypass the outbox, so only the top of a tree can have an entry. That is either a task without a
-    # parent, or a parent that is not among the tasks to cancel, for example because it has finished.
+    # Child tasks bypass the outbox, so only the top of a tree can have an entry. It may be a finished parent.
     top_ids = set()
     for task_id, parent_id in parent_id_by_task.items():
         if parent_id not in parent_id_by_task:
@@ -113,8 +107,7 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
         if not bypassed_outbox:
             call = read_payload(task.payload)
             references[task.task_id] = None if call is None else call.reference
-    # Only a Django task's payload shows its reference. A search by tag returns the references of other tasks too, but
-    # only if the reader uses Orbit's tables instead of the API.
+    # Only a Django task's payload shows its reference. A search of Orbit's tables returns the others too.
     if None in references.values():
         for match in reader.with_tag(TagSearch(tag, PAGE_LIMIT_MAX, states=CANCELABLE)):
             if match.reference is not None and match.task.task_id in references:
@@ -128,8 +121,7 @@ def _caused_by_cancels(
 ) -> set[str]:
     """Return the references and task IDs of the follow-ups of canceled tasks with the tag.
 
-    `calls` has pairs of a key and a task ID, which is empty for an unsent entry. A call is examined only if its
-    reference or task ID is in `among`.
+    `calls` has pairs of a key and a task ID, which is empty for an unsent entry.
     """
     follow_up_ids: set[str] = set()
     for key, task_id in set(calls):
@@ -148,10 +140,7 @@ def _caused_by_cancels(
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
-    """Return whether the task has the tag, and was canceled or asked to stop. `task_id` can be a reference.
-
-    A refused entry counts too. It is about to be canceled, and its cancel causes no follow-up of its own.
-    """
+    """A refused entry counts too. It is about to be canceled, and its cancel causes no follow-up of its own."""
     task = _find(reader, task_id)
     if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):
         return True

@@ -10,14 +10,13 @@ from orbit_sdk.encoding.references import reference_of
 
 
 def tags_in(request: str) -> list[str]:
-    """Return the tags in a stored request. Most have none, so the text is searched before it is parsed."""
+    """Most requests have no tags, so the text is searched before it is parsed."""
     if '"tags"' not in request:
         return []
     return list(decode(request).get("tags", ()))
 
 
 def index_tags(entries: Iterable[OutboxEntry], alias: str) -> None:
-    """Add the entries to the index. Call it in the transaction that writes them."""
     rows = [
         OutboxTag(digest=reference_of(tag), entry_id=entry.pk) for entry in entries for tag in tags_in(entry.request)
     ]

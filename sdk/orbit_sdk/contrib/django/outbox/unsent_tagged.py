@@ -1,10 +1,7 @@
-"""Finds the unsent entries that have a tag, for a search or a cancel by tag.
+"""Finds the unsent entries that have a tag.
 
-There is an index of entries by tag and one by state, but none by both, and either set can be large. The search
-therefore reads growing parts of both indexes in turn, and stops when one of them ends. It costs about as much as the
-smaller set.
-
-The argument `ranges` is CURRENT or REFUSED_OR_SUPERSEDED, and must contain every entry that meets `condition`.
+There is an index by tag and one by state, but none by both, and either set can be large. So the search reads growing
+parts of both in turn, until one of them ends. The argument `ranges` must contain every entry that meets `condition`.
 """
 
 from collections.abc import Iterator
@@ -18,12 +15,11 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS
 
-FIRST_ROWS = 50  # how many rows the first read of each index takes
-GROWTH = 4  # Each further read takes this many times as many.
+FIRST_ROWS = 50
+GROWTH = 4
 IDS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
 
-# Ranges of `orbit_outbox_by_key`, the index by state. A superseded entry is REFUSED, and has the lowest hash,
-# BEFORE_ALL_KEYS. CURRENT has all other unsent entries.
+# Ranges of `orbit_outbox_by_key`, the index by state. A superseded entry is REFUSED, with the hash BEFORE_ALL_KEYS.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -32,8 +28,6 @@ REFUSED_OR_SUPERSEDED = (Q(state=OutboxState.REFUSED, fairness_hash__gte=BEFORE_
 
 
 class UnsentEntries:
-    """The entries of one tag and destination."""
-
     def __init__(self, tag: str, destination: str) -> None:
         self._entries = OutboxEntry.objects.using(entries.database())
         self._tag_rows = OutboxTag.objects.using(entries.database()).filter(digest=reference_of(tag))
@@ -42,7 +36,6 @@ class UnsentEntries:
         self._newest = self._tagged_before(None, FIRST_ROWS)
 
     def newest_first(self, ranges: tuple[Q, ...], condition: Q, *, before: int | None) -> Iterator[OutboxEntry]:
-        """Yield the entries that meet the condition and have an ID below `before`."""
         for batch in self._batches(ranges, condition, before, FIRST_ROWS):
             yield from batch.order_by("-pk")
 
@@ -53,7 +46,6 @@ class UnsentEntries:
     def _batches(
         self, ranges: tuple[Q, ...], condition: Q, before: int | None, size: int
     ) -> Iterator[QuerySet[OutboxEntry]]:
-        """Yield queries that each apply the condition to a batch of candidates, newest first. The first has `size`."""
         # Inside CASE, the condition cannot make the planner prefer another index to the primary key.
         matches = Case(When(Q(condition, destination=self._destination), then=True), default=False)
         matching = self._entries.alias(matches=matches).filter(matches=True)
@@ -63,7 +55,6 @@ class UnsentEntries:
             size = min(size * GROWTH, IDS_PER_QUERY)  # The condition may reject thousands of candidates.
 
     def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
-        """Yield the IDs of the tag's unsent entries below the ID `before`, newest first."""
         count = FIRST_ROWS
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
@@ -84,12 +75,11 @@ class UnsentEntries:
         return list(rows.order_by("-entry_id").values_list("entry_id", state)[:count])
 
     def _in_range(self, index_range: Q) -> QuerySet[OutboxEntry, tuple[int, int | None]]:
-        """Return a query for the ID of each entry in the range, with a value that is None if it lacks the tag."""
+        """Query each entry's ID, with a value that is None if it lacks the tag."""
         has_tag = Subquery(self._tag_rows.filter(entry_id=OuterRef("pk")).values("entry_id")[:1])
         in_range = self._entries.filter(index_range, destination=self._destination)
         # The order is that of the index, so that the planner does not scan the table.
         return in_range.order_by("fairness_hash", "next_attempt_at", "pk").values_list("pk", has_tag)
 
     def has_more_entries_than(self, count: int) -> bool:
-        """Return whether the tag has more than `count` entries, including the sent ones."""
         return len(self._newest) == FIRST_ROWS and self._tag_rows.order_by("-entry_id")[count:].exists()

@@ -1,8 +1,7 @@
 """Wakes a relay when a transaction that wrote to the outbox has committed.
 
-A datagram reaches a relay on the same machine. On PostgreSQL, a notification also reaches one on another machine. After
-a notification, a process skips further ones for a short time, its *silence*, during which the relay polls. The silence
-is longer during a stream of entries. `relay.listening` is the receiving side.
+A datagram reaches a relay on the same machine, and PostgreSQL's notification one on any machine. After a notification,
+a process skips further ones for a short *silence*, during which the relay polls.
 """
 
 import hashlib
@@ -27,19 +26,16 @@ _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload that announces the longer silence
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
-# This process's silences, by database alias and destination.
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
 # For each connection, the destinations that it has written to and not yet notified.
 _to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()
-# For each connection, the due time that the commands of its open transaction share.
 _due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary()
 
 
 def due_time_of_command(using: str, now: datetime) -> datetime:
-    """Return the `next_attempt_at` of a new command. Those of one transaction share it, so relays see them as a group.
+    """The commands of one transaction share their due time, so that relays see them as a group.
 
-    Only a commit clears the shared time. After a rollback, the next transaction's commands therefore get the old time,
-    which only makes them due earlier.
+    After a rollback, the next transaction's commands get the old time, which only makes them due earlier.
     """
     connection = connections[using]
     if not runs_commit_hooks(connection):
@@ -51,7 +47,7 @@ def due_time_of_command(using: str, now: datetime) -> datetime:
 
 def wake_relay_on_commit(using: str, destination: str) -> None:
     """Wake the relay once the current transaction has committed, or now if there is none. Never raises."""
-    in_memory.note_outbox_entry()  # This matters only in tests that use an in-memory Orbit.
+    in_memory.note_outbox_entry()
     connection = connections[using]
     notifies = uses_notifications(connection)
     # Only Linux has the datagrams.
@@ -64,11 +60,7 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
 
 
 def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Send the datagram and the notification after a commit.
-
-    Every write registers this callback, because a savepoint's rollback drops callbacks. Only the first call after a
-    commit sends a notification.
-    """
+    """Every write registers this, because a savepoint's rollback drops callbacks. Only the first call notifies."""
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
     # Inside a transaction, NOTIFY would wait for the next commit.
@@ -78,10 +70,7 @@ def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Send a PostgreSQL notification, unless this process has just sent one.
-
-    It uses the driver directly, so that Django neither counts the statement nor connects for it.
-    """
+    """This uses the driver directly, so that Django neither counts the statement nor connects for it."""
     session = connection.connection
     throttle = _throttles[connection.alias, destination]
     silence_seconds = throttle.admit()
@@ -98,10 +87,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether writes on this connection are announced with PostgreSQL's NOTIFY.
-
-    Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off.
-    """
+    """Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off."""
     if connection.vendor != "postgresql":
         return False
     backends = getattr(settings, "TASKS", None)
@@ -120,7 +106,6 @@ def channel_of(destination: str) -> str:
 
 
 def address_of(database: Mapping[str, Any], destination: str) -> bytes:
-    """Return the name of the relay's socket, for an entry of DATABASES and a destination."""
     name, host, port = str(database["NAME"]), str(database.get("HOST") or ""), str(database.get("PORT") or "")
     return socket_address(engine=database["ENGINE"], name=name, host=host, port=port, destination=destination)
 

@@ -1,12 +1,8 @@
 """The result of a Django task, and how it is read.
 
-`result.py` defines the class, and `building.py` fills it in. `by_id.py` looks up one result, and `finding.py` searches
-by tag.
-
 - A result's id is the reference of its outbox entry, or Orbit's task ID if the task was submitted directly.
 - Where both occur, `task` is a Django task, and `row` is the task in Orbit, as the API returns it.
 - An entry is *waiting* while it is on its way to Orbit, even as a tombstone. It has *failed* if it ended in the outbox,
   with the state REFUSED: it was refused, canceled or replaced by a newer debounced call.
-- A *derived* database is an Orbit database beside the project's, reached with the same settings (`server/derived.py`).
-  `database_reader.py` reads its tables directly.
+- A *derived* database is an Orbit database beside the project's, reached with the same settings.
 """

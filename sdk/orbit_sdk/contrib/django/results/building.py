@@ -1,8 +1,7 @@
 """Builds the results of `django.tasks`: for a new call, for a running attempt, and for a stored entry or task.
 
-Django expects a result to show its *enqueue values*: the time `enqueued_at`, and the call's options as fields of
-`result.task`, which is a copy of the task. The outbox entry has all of them. Without an entry, they are reconstructed
-from the task in Orbit.
+A result shows its *enqueue values*: `enqueued_at`, and the call's options as fields of `result.task`. They come from
+the outbox entry, or else from the task in Orbit.
 """
 
 import logging
@@ -76,7 +75,6 @@ _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %
 def new_result(
     task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any], alias: str
 ) -> OrbitTaskResult:
-    """Return a READY result, with the arguments as the task will receive them. Raises TypeError or ValueError."""
     call = encoded(task, Call(list(args), dict(kwargs), task.priority))
     return result_of_call(task, result_id, call, alias)
 
@@ -84,10 +82,7 @@ def new_result(
 def result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
-    """Return a READY result for a call in its stored form, with the arguments converted to their declared types.
-
-    With `must_fit`, an argument that does not fit its type is an error.
-    """
+    """Return a READY result for a stored call. With `must_fit`, an argument that does not fit its type is an error."""
     result = OrbitTaskResult(
         task=task,
         id=result_id,
@@ -106,11 +101,7 @@ def result_of_call(
     return result
 
 
-# -- In a worker
-
-
 def running_result(alias: str, task: DjangoTask, ctx: Context, call: Call) -> OrbitTaskResult:
-    """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts."""
     offered = ctx.task
     offered_options = {name: getattr(offered, name) for name in _OFFERED_OPTIONS}
     offered_options.update(priority=call.priority, backend=alias)
@@ -138,20 +129,15 @@ def running_result(alias: str, task: DjangoTask, ctx: Context, call: Call) -> Or
 def _add_enqueue_values(
     result: OrbitTaskResult, alias: str, task: DjangoTask, offered: OfferedTask, reference: str | None, now: datetime
 ) -> None:
-    """Give a running task's result its enqueue values, which the server's offer lacks.
-
-    They cost a query and most tasks never use them, so they are usually read on first access. A failed read is only
-    logged, and the result then has what the offer and the task's definition say.
-    """
+    """The offer lacks these values. They cost a query and few tasks use them, so they are read on first access."""
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
     read = partial(_read_enqueue_values, alias, task, offered, reference, defaults)
-    # Only Orbit's task class has deferred fields. With an in-memory Orbit, a deferred read could come too late, because
-    # a test may inspect the result after that Orbit and its transaction have ended.
+    # Only Orbit's task class has deferred fields. A test may inspect the result after its in-memory Orbit has ended.
     if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
         load = DeferredRead(read, defaults)
         defer_fields(result, ["enqueued_at"], load)
-        # An option that is a function computes a key from the arguments. It is not replaced with this call's key.
+        # A key function is not replaced with this call's key.
         plain_options = [name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))]
         defer_fields(result.task, plain_options, load)
     else:
@@ -181,10 +167,7 @@ def _client_of(alias: str) -> OrbitClient:
 
 
 def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: OfferedTask, now: datetime) -> None:
-    """Give a running task's result the first start and the errors of earlier attempts, on first access.
-
-    Each wait of a workflow ends an attempt, so reading them at every resume would take quadratic time.
-    """
+    """Each wait of a workflow ends an attempt, so reading these at every resume would take quadratic time."""
     defaults = {"started_at": now, "errors": []}
     read = partial(_read_earlier_attempts, alias, offered, result.id, defaults)
     if in_memory.orbit is None:
@@ -197,7 +180,6 @@ def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: OfferedT
 def _read_earlier_attempts(
     alias: str, offered: OfferedTask, result_id: str, defaults: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return `started_at` and `errors`. A failed read is only logged."""
     try:
         attempts = TaskReader(_client_of(alias)).attempts(offered.task_id)
     except OrbitError as error:
@@ -209,16 +191,10 @@ def _read_earlier_attempts(
     return {"started_at": project_time(earlier[0].started_at), "errors": errors_of(earlier, offered.attempt_timeout_ms)}
 
 
-# -- Stored results
-
-
 def result_of_entry(
     backend: SendsToOrbit, result_id: str, entry: OutboxEntry, *, refresh: bool = True
 ) -> OrbitTaskResult:
-    """Return the result of a task that went through the outbox. Raises TaskResultDoesNotExist.
-
-    Without `refresh`, it has only what the entry says.
-    """
+    """Without `refresh`, the result has only what the entry says."""
     request = decode(entry.request)
     payload = _HIDDEN_PAYLOAD if request.get("sensitive") else request["payload"]
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
@@ -233,7 +209,6 @@ def result_of_entry(
 
 
 def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
-    """Return the result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
     row = get_task(backend, result_id, result_id)
     result = _result_of_row(backend, result_id, row)
     _read_outcome(result, backend.reader, row)
@@ -241,7 +216,6 @@ def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 
 
 def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: OutboxEntry | None) -> OrbitTaskResult:
-    """Return the result of a task that a search by tag found, with its progress. Raises TaskResultDoesNotExist."""
     row = found.task
     if entry is None:
         result = _result_of_row(backend, reference_in(row) or row.task_id, row)
@@ -275,7 +249,6 @@ def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
 
 
 def find_entry(reference: str) -> OutboxEntry | None:
-    """Return the outbox entry with this reference, if there is one. A project without the app has none."""
     if not apps.is_installed(APP):
         return None
     from orbit_sdk.contrib.django.outbox import entries  # its models need the app registry
@@ -284,10 +257,7 @@ def find_entry(reference: str) -> OutboxEntry | None:
 
 
 def read_refusal(result: OrbitTaskResult, entry: OutboxEntry) -> None:
-    """Make the result FAILED if its entry was refused by Orbit, or canceled before it was sent.
-
-    An entry that a relay will try again stays READY.
-    """
+    """Make the result FAILED if its entry was refused or canceled. One that a relay will try again stays READY."""
     from orbit_sdk.contrib.django.models import OutboxState  # needs the app registry
     from orbit_sdk.contrib.django.outbox.entries import canceled_message
 
@@ -314,7 +284,6 @@ def read_refusal(result: OrbitTaskResult, entry: OutboxEntry) -> None:
 
 
 def read_state(result: OrbitTaskResult, row: Task) -> None:
-    """Copy the state of Orbit's task into the result, with its return value or its last error."""
     result.metadata.update(
         orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
     )
@@ -336,7 +305,6 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
 
 
 def get_task(backend: SendsToOrbit, task_id: str, result_id: str) -> Task:
-    """Read the task of a result. Raises TaskResultDoesNotExist."""
     try:
         row = backend.reader.task(task_id)
     except NotFound:
@@ -346,7 +314,6 @@ def get_task(backend: SendsToOrbit, task_id: str, result_id: str) -> Task:
 
 
 def visible_entry(backend: SendsToOrbit, result_id: str) -> OutboxEntry | None:
-    """Return a result's outbox entry, if it has one. Raises TaskResultDoesNotExist for that of another tenant."""
     entry = find_entry(result_id)
     if entry is not None:
         from orbit_sdk.contrib.django.outbox.tags import tags_in  # its models need the app registry
@@ -356,13 +323,12 @@ def visible_entry(backend: SendsToOrbit, result_id: str) -> OutboxEntry | None:
 
 
 def _require_visible(backend: SendsToOrbit, result_id: str, tags: Collection[str]) -> None:
-    """Treat a task that is not the active tenant's like a missing one. Its ID can be computed from its key."""
+    """Another tenant's task counts as missing, because its ID can be computed from its key."""
     if not current_scope(backend.options).can_see(tags):
         raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}")
 
 
 def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:
-    """Return a READY result for a stored payload. Raises TaskResultDoesNotExist unless it is a task of this project."""
     call = read_payload(payload) if version == VERSION else None  # Django tasks all have this handler version.
     task = None if call is None else known_task(handler)
     if call is None or task is None:
@@ -387,9 +353,8 @@ def _enqueue_values_of_entry(entry: OutboxEntry) -> dict[str, Any]:
 
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """Return the enqueue values except the idempotency key, which Orbit's task lacks."""
-    # Orbit does not store the call's `run_after`. A task's `available_at` begins with that value, but a retry moves it.
-    # A task that is READY again after its first attempt is waiting for a retry.
+    """Orbit's task lacks the idempotency key."""
+    # Orbit does not store `run_after`. A task's `available_at` begins with that value, but a retry moves it.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
     # Debouncing moves `available_at` too, and so does reaching the head of a sequence.
@@ -406,11 +371,7 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
 
 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
-    """Convert a stored retry policy to a value for the `retry` option of `result.task`.
-
-    A number in `retry` declares that a task is safe to repeat, and `result.task` can be enqueued again. So only a
-    policy with the mode SAFE becomes a number.
-    """
+    """`result.task` can be enqueued again, so only a SAFE policy becomes a number, which declares it safe to repeat."""
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
         return RetryPolicy.on_request(retry.get("max_attempts"), **backoff)
@@ -425,7 +386,6 @@ def _apply_enqueue_values(result: OrbitTaskResult, values: dict[str, Any]) -> No
 def _read_outcome(
     result: OrbitTaskResult, reader: TaskReader, row: Task, known_attempts: list[Attempt] | None = None
 ) -> None:
-    """Copy the state of Orbit's task and the history of its attempts, which are read unless they are given."""
     read_state(result, row)
     if not row.attempts:
         return
@@ -445,24 +405,21 @@ def _read_outcome(
 
 
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
-    """Return a copy of the task with the options that it was enqueued with.
-
-    `using()` would validate the options again, but a result must stay readable after its queue has left the settings.
-    """
+    """`using()` would validate again, but a result must stay readable after its queue has left the settings."""
     task_copy = copy_task(task)
     for name, value in options.items():
-        # A task that was defined for another backend lacks Orbit's options. An option that is a function computes a key
-        # from the arguments. It is kept, because the copy can be enqueued with other arguments.
+        # A task of another backend lacks Orbit's options. A key function is kept, because the copy can be enqueued with
+        # other arguments.
         if hasattr(task_copy, name) and not callable(getattr(task_copy, name)):
             object.__setattr__(task_copy, name, value)
     return task_copy
 
 
 def project_time(moment: datetime) -> datetime:
-    """Convert an aware datetime to the form of `timezone.now()`: without USE_TZ, naive and in the project's zone."""
+    """Convert to the form of `timezone.now()`, which is naive without USE_TZ."""
     return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
 
 
 def worker_ids(attempts: int) -> list[str]:
-    """Return a made-up worker id for each attempt, because Django counts a result's attempts by these ids."""
+    """Django counts a result's attempts by these made-up ids."""
     return [f"attempt-{number}" for number in range(1, attempts + 1)]

@@ -1,4 +1,4 @@
-"""Looks up a result by its id, and waits for it, for the methods of `OrbitBackend`.
+"""Looks up a result by its id, and waits for it.
 
 A reference and a task ID have the same form, so the outbox is searched first.
 """
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 
 def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
-    """Return the result with its current state. Raises TaskResultDoesNotExist."""
     entry = outbox_entry(backend, result_id)
     if entry is not None:
         return building.result_of_entry(backend, result_id, entry)
@@ -32,10 +31,7 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 
 
 def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None:
-    """Return the result's outbox entry, or None if only Orbit can know the id.
-
-    Raises TaskResultDoesNotExist if the id is malformed, or if the entry belongs to another backend or tenant.
-    """
+    """Return None if only Orbit can know the id. Another backend's or tenant's result does not exist."""
     if not isinstance(result_id, str) or not is_id(result_id):
         raise TaskResultDoesNotExist(result_id)
     if "CLIENT" in backend.options:  # Tests that pass a client may forbid database queries.
@@ -43,8 +39,7 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None
     entry = building.visible_entry(backend, result_id)
     if entry is None:
         return None
-    # Every backend accepts MAIN, because entries from before the column `destination` have that value, whichever alias
-    # wrote them. `alias_in` removes the suffix of a development server's destinations.
+    # Every backend accepts MAIN, which entries from before the column `destination` have, whichever alias wrote them.
     own_aliases = (MAIN, alias_in(destination_of(backend.alias)))
     if alias_in(entry.destination) not in own_aliases:
         raise TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
@@ -52,7 +47,6 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None
 
 
 def wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | None) -> None:
-    """Wait until a relay has sent the result's entry, and then for its task. `timeout` covers both waits."""
     from orbit_sdk.contrib.django.outbox import entries  # Its models need the app registry.
 
     try:

@@ -1,11 +1,8 @@
 """Sorts a page of `find_results` by the time of the `enqueue()` calls, and finds where the next page begins.
 
-Results are read in the order in which Orbit accepted their tasks, but each page is shown in the order of the calls.
-Both put the newest first. They differ if one call overtakes another in the outbox.
-
-Suppose that A, B and C are enqueued in this order, and the urgent C overtakes B. The results are read as B, C, A. With
-a limit of 2, the first page is read as [B, C] and shown as [C, B], so the user asks for the page after B. Reading on
-from B would list C again. The first page is therefore read once more, to find that its last result read was C.
+Results are read in the order of acceptance and shown in the order of the calls, both newest first. Suppose that A, B
+and C are enqueued, and C overtakes B in the outbox. A page of two is read as [B, C] and shown as [C, B], so the user
+asks for the page after B. Reading on from B would list C again, so the first page is read once more to find its end.
 """
 
 from collections import deque
@@ -19,7 +16,7 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
 
-REREAD_RESULTS_MAX = 400  # Reading the first pages again stops after about this many results.
+REREAD_RESULTS_MAX = 400
 
 
 class CallKey(NamedTuple):
@@ -44,10 +41,7 @@ ReadAfter = Callable[[str | None, int], list[Listed]]
 def page_after(
     read_after: ReadAfter, before: str | None, before_key: CallKey | None, limit: int
 ) -> list[OrbitTaskResult]:
-    """Return the first page, or the page that follows the result with the id `before` and the call key `before_key`.
-
-    If all pages have the same `limit`, they list each result once.
-    """
+    """Return the page after the result `before`. Pages with the same `limit` list each result once."""
     if before is None:
         sorted_page = _in_call_order(read_after(None, limit))
     else:
@@ -64,8 +58,7 @@ def call_key(entry: OutboxEntry | None) -> CallKey | None:
         return None
     # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
     due_at = min(entry.next_attempt_at, entry.created_at)
-    # `enqueue_many()` inserts entries with generated idempotency keys in call order. It may reorder those whose keys
-    # the project chose, to avoid deadlocks. Only their due times are then in call order, so their IDs are ignored.
+    # `enqueue_many()` may reorder the inserts of entries whose keys the project chose, so their IDs say nothing.
     is_inserted_in_call_order = entry.key.startswith(GENERATED_KEY_PREFIX)
     entry_id = entry.pk if is_inserted_in_call_order else 0
     return CallKey(entry.created_at, due_at, entry_id)
@@ -74,7 +67,6 @@ def call_key(entry: OutboxEntry | None) -> CallKey | None:
 def _read_next_page(
     read_after: ReadAfter, last_shown_id: str, last_shown_key: CallKey | None, limit: int
 ) -> list[Listed]:
-    """Read the results that follow the previous page, without repeating any that it showed."""
     page = read_after(last_shown_id, limit)
     # The previous page can have shown only later calls than its last one, and at most `limit - 1` of them.
     may_repeat_results = _has_later_call(page[: limit - 1], last_shown_key)
@@ -88,11 +80,7 @@ def _read_next_page(
 
 
 def _can_continue_after(read_after: ReadAfter, page: list[Listed], shown: list[Listed], limit: int) -> bool:
-    """Whether the user's request for the next page would continue at the right place.
-
-    That request names the last result of `shown`, the sorted page, but must read on from the last of `page`. If the two
-    differ, it has to find this page again, which fails beyond REREAD_RESULTS_MAX.
-    """
+    """The next request names the last of `shown`. If that is not the last of `page`, it must find this page again."""
     if not page or shown[-1] is page[-1]:
         return True
     return _find_last_read_id(read_after, shown[-1].result.id, limit) == page[-1].result.id
@@ -105,10 +93,7 @@ def _has_later_call(results: Sequence[Listed], key: CallKey | None) -> bool:
 
 
 def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) -> str:
-    """Return the id that was read last for the page that ends with `last_shown_id`.
-
-    If none of the first pages ends with it, return `last_shown_id`.
-    """
+    """Return the id that was read last for the page that ends with `last_shown_id`, if it is among the first pages."""
     results = _read_first_pages(read_after, last_shown_id, limit)
     for start in range(0, len(results), limit):
         page = results[start : start + limit]
@@ -119,7 +104,6 @@ def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) ->
 
 
 def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list[Listed]:
-    """Read whole pages from the newest result on, until they include `wanted_id` or reach REREAD_RESULTS_MAX."""
     results = read_after(None, limit)
     requested_count = limit
     while requested_count < REREAD_RESULTS_MAX:
@@ -132,11 +116,7 @@ def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list
 
 
 def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
-    """Sort a page by the time of the calls, newest first.
-
-    A task without a call key stays above all the calls that Orbit accepted before it: it borrows the newest of their
-    keys, and the sort is stable. If there is no such call, it stays at the end.
-    """
+    """A task without a call key borrows the newest key of the calls accepted before it, and so stays above them."""
     with_keys: deque[tuple[CallKey, Listed]] = deque()
     at_the_end: deque[Listed] = deque()
     newest_key = None

@@ -1,11 +1,7 @@
 """Reads tasks straight from the tables of a derived database, so that a web process needs no running server.
 
-The server's API answers instead in two cases:
-
-- The tables cannot be read. The process may have a database user without access to them, or an SDK that is newer than
-  the schema.
-- The tables lack the task, and may be the wrong ones. Only the database *on record*, whose ID is in the project's table
-  `NodeDatabase`, can say that a task does not exist.
+The API answers instead if the tables cannot be read, for lack of a privilege or a migration, or if they lack the task
+and may be the wrong ones. Only the database *on record* in `NodeDatabase` can say that a task does not exist.
 """
 
 import logging
@@ -39,12 +35,10 @@ T = TypeVar("T")
 Q = TypeVar("Q")
 _log = logging.getLogger("orbit_sdk.tasks")
 POLL_SECONDS_MAX = 0.25
-WAIT_REASON_SECONDS = 1.0  # how long the server may take to say why a task is waiting
+WAIT_REASON_SECONDS = 1.0
 
 
 class DatabaseReader(TaskReader):
-    """Gives the answers of the HTTP API from Orbit's tables. `node` is the backend's parsed NODE option."""
-
     def __init__(self, client: OrbitClient, node: NodeOptions) -> None:
         super().__init__(client)
         self._node = node
@@ -69,7 +63,6 @@ class DatabaseReader(TaskReader):
         return self._look_up(tag, StoredTasks.cancelable_with_tag, self._api.cancelable_with_tag) or {}
 
     def wait(self, task_id: str, timeout: float | None) -> Task:
-        """Poll until the task has ended or is UNKNOWN, and return it. Raises WaitTimeout."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
 
         def seconds_left() -> float:
@@ -97,7 +90,6 @@ class DatabaseReader(TaskReader):
     def _read(
         self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_api: Callable[[str], T]
     ) -> T:
-        """Like `_look_up`, for something that belongs to one task. Raises NotFound."""
         check_id(task_id, place="task_id")
         answer = self._look_up(task_id, from_tables, from_api)
         if answer is None:
@@ -107,7 +99,7 @@ class DatabaseReader(TaskReader):
     def _look_up(
         self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_api: Callable[[Q], T]
     ) -> T | None:
-        """Read `wanted` from the tables, or else from the API. Return None if the tables show that Orbit lacks it."""
+        """Return None if the tables show that Orbit lacks what is wanted."""
         try:
             with own_statements(), orbit_tables() as tables:
                 stored_tasks = StoredTasks(tables, self._node.application, self._node.namespace)
@@ -135,10 +127,10 @@ class DatabaseReader(TaskReader):
         return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()
 
     def _with_wait_reason(self, task: Task) -> Task:
-        """Return the task with the reason why it waits. Only the server can say that, because it is not stored."""
+        """Only the server can say why a task waits, because that is not stored."""
         if task.state not in (TaskState.SCHEDULED, TaskState.READY) or task.waiting is not None:
             return task
-        # The request is built here, and not with `client.get_task`, to give it a short time limit.
+        # Unlike `client.get_task`, this request has a short time limit.
         call = get(f"/v1/tasks/{task.task_id}", one(Task, "task", task_id=task.task_id))
         try:
             return self.client.call(replace(call, seconds_max=WAIT_REASON_SECONDS))

@@ -1,8 +1,7 @@
-"""Finds the results that have a tag, in the outbox and in Orbit, for `OrbitBackend.find_results`.
+"""Finds the results that have a tag, in the outbox and in Orbit.
 
-Results are read newest first, in the order in which Orbit accepts their tasks. Waiting entries come first, because
-Orbit will accept them after all the tasks that it has. Failed entries are placed among Orbit's tasks by their time.
-`call_order` then sorts each page by the time of the `enqueue()` calls.
+Results are read newest first, in the order of acceptance. So waiting entries come first, and failed entries are placed
+among Orbit's tasks by their time.
 """
 
 import heapq
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
 def find_results(
     backend: SendsToOrbit, tag: str, task: object, status: object, before: str | None, limit: int
 ) -> list[OrbitTaskResult]:
-    """Validate the arguments, and return one page of results. `OrbitBackend.find_results` describes them."""
     checked_integer(limit, "limit", 1, PAGE_LIMIT_MAX)
     search = TagSearch(checked_name(tag, "tag"), limit, _handlers(task), _states(status))
     if before is not None and not is_id(before):
@@ -56,7 +54,6 @@ def find_results(
 def _read(
     backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: OutboxEntry | None
 ) -> list[Listed]:
-    """Return the results that follow the result `last_id`, whose outbox entry is `last_entry` if it has one."""
     unsent_entry = None
     if last_entry is not None and not last_entry.task_id:
         unsent_entry = last_entry
@@ -69,17 +66,13 @@ def _read(
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEntry | None) -> Iterable[Listed]:
-    """List the waiting entries, followed by Orbit's tasks and the failed entries.
-
-    `last_entry` is the entry of the last result seen, if that has no task in Orbit.
-    """
+    """`last_entry` is the entry of the last result seen, if that has no task in Orbit."""
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
     if last_entry is not None and not is_waiting(last_entry):
         search = search._replace(before=last_entry.created_at.astimezone())
     outbox = TaggedEntries(search, destination_of(backend.alias), last_entry)
     # The outbox is read before Orbit, so a call that is sent meanwhile is read twice instead of being missed.
-    # `without_duplicates` keeps the later read.
     waiting = list(islice(_of_entries(backend, outbox.waiting()), search.limit))
     failed = list(islice(_of_entries(backend, outbox.failed()), search.limit))
     in_orbit = islice(_in_orbit(backend, search, outbox), search.limit)
@@ -100,7 +93,7 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | 
     read_count = 0
     while True:
         page = backend.reader.with_tag(search)
-        entries = {} if outbox is None else outbox.of_tasks(page)  # the tasks' outbox entries, by task ID
+        entries = {} if outbox is None else outbox.of_tasks(page)
         for match in page:
             with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
                 entry = entries.get(match.task.task_id)
@@ -114,7 +107,6 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | 
 
 
 def _handlers(given: object) -> list[str]:
-    """Return the handler names, including aliases, for the `task` argument. Raises ConfigError."""
     tasks = _one_or_several(given, "task")
     if not all(isinstance(task, compat.Task) for task in tasks):
         raise ConfigError(f"task must be a Django task or a list of them, not {given!r}")
@@ -126,7 +118,6 @@ def _handlers(given: object) -> list[str]:
 
 
 def _states(given: object) -> list[TaskState]:
-    """Return Orbit's states for the `status` argument. Raises ConfigError."""
     statuses = _one_or_several(given, "status")
     if not all(status in building.STATUS.values() for status in statuses):
         raise ConfigError(f"status must be READY, RUNNING, SUCCESSFUL, FAILED or a list of these, not {given!r}")
@@ -134,7 +125,6 @@ def _states(given: object) -> list[TaskState]:
 
 
 def _one_or_several(given: object, name: str) -> list[Any]:
-    """Return the argument `name` as a list. An empty list means that it was None, and so filters nothing."""
     if not isinstance(given, list | tuple | set | frozenset):
         return [] if given is None else [given]
     if not given:

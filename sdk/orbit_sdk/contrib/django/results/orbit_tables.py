@@ -1,8 +1,7 @@
 """Opens the tables of a derived database for reading, on the project's own connection if that is safe.
 
-They are in a schema on PostgreSQL, another database on MySQL, or another file on SQLite. Whatever transaction the
-project has open, a read must see exactly what is committed, must leave no lock that would block a migration of Orbit,
-and must not break that transaction if it fails.
+Whatever transaction the project has open, a read must see exactly what is committed, must leave no lock that would
+block a migration of Orbit, and must not break that transaction if it fails.
 """
 
 from collections.abc import Iterator
@@ -22,8 +21,6 @@ _MYSQL_OPTIONS = {"isolation_level": "read committed", "charset": "utf8mb4"}  # 
 
 @dataclass(frozen=True)
 class OrbitTables:
-    """A connection, and the prefix that qualifies the names of Orbit's tables on it."""
-
     connection: BaseDatabaseWrapper
     prefix: str
 
@@ -36,7 +33,6 @@ class OrbitTables:
 
 
 def orbit_tables() -> AbstractContextManager[OrbitTables]:
-    """Open the tables for the duration of a `with` block. Raises ConfigError and Django's database errors."""
     derived = derived_database()
     open_tables = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}[derived.vendor]
     return open_tables(connections[derived.alias], derived.name)
@@ -44,7 +40,7 @@ def orbit_tables() -> AbstractContextManager[OrbitTables]:
 
 @contextmanager
 def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTables]:
-    """Use the project's connection, unless its transaction reads from a snapshot, which may be out of date."""
+    """A transaction that reads from a snapshot may be out of date, so that needs a second connection."""
     tables = OrbitTables(project, f"{schema}.")
     if project.get_autocommit():
         yield tables

@@ -1,4 +1,4 @@
-"""Defines `OrbitTaskResult`. Its `signal` and `cancel` come from `Controls`, which App tasks share."""
+"""The result of a Django task on Orbit."""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -36,10 +36,7 @@ class ResultBackend(SendsToOrbit):
 
 
 class _DeferrableResult(DeferredFields, Subscriptable, TaskResult):
-    """A result whose fields can be loaded on first access, as `enqueued_at` is in a running task.
-
-    `DeferredFields` keeps the loader in this slot, which must not be a field of the dataclass.
-    """
+    """Declares the slot for `DeferredFields`, which must not be a field of the dataclass."""
 
     __slots__ = ("_load_deferred",)
 
@@ -158,8 +155,6 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
 
 
 class ResultFields(TypedDict, total=False):
-    """The fields that change after a result is created."""
-
     id: str
     task: DjangoTask
     status: TaskResultStatus

@@ -13,7 +13,6 @@ from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 def storable(types: CallTypes, value: Any) -> Any:
     """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it."""
-    # If `stored_result` converts types that JSON lacks, it wraps the value, so that readers convert it back.
     converted = normalized(types.stored_result(value))
     # A Decimal is a valid JSON number and causes no wrapper, so readers would get a plain number without a mark.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
@@ -26,10 +25,7 @@ def storable(types: CallTypes, value: Any) -> Any:
 
 
 def normalized(value: Any) -> Any:
-    """Apply Django's conversions. Raises Fail.
-
-    Any mapping becomes a dict, any sequence a list, and bytes become text. Keys become strings, as in `json.dumps`.
-    """
+    """Apply Django's conversions, and turn keys into strings as `json.dumps` does."""
     return _convert(value, depth=1)
 
 
@@ -52,7 +48,6 @@ def _convert(value: Any, depth: int) -> Any:
 
 
 def _key(key: Any) -> Any:
-    """Convert a mapping's key as `json.dumps` would. Bytes become text, and other types stay as they are."""
     if isinstance(key, bytes):
         return _text(key)
     return json.dumps(key) if key is None or isinstance(key, int | float) else key

@@ -1,8 +1,7 @@
-"""Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables, mainly for `DatabaseReader`.
+"""Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables.
 
-A row first becomes a *document*, the JSON object that the API would return, which is then parsed like a response. The
-documents must equal those of the server's `api/documents.py`. In SQL, `{orbit}` stands for the prefix of Orbit's
-tables, and `t` is the task.
+A row becomes a *document*, which must equal the JSON object that the API would return. In SQL, `{orbit}` stands for the
+prefix of Orbit's tables, and `t` is the task.
 """
 
 from collections import defaultdict
@@ -72,11 +71,7 @@ _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id 
 
 
 class StoredTasks:
-    """Reads the tasks of one namespace.
-
-    A lookup or a search that finds no task returns None, not an empty list, so that `DatabaseReader` checks whether
-    these are the right tables. `task`, `attempts` and `child_counts` also accept a reference in place of a task's ID.
-    """
+    """Reads the tasks of one namespace. If it finds none, it returns None, because these may be the wrong tables."""
 
     def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
         self._tables = tables
@@ -101,7 +96,6 @@ class StoredTasks:
         return _attempts(self._tables.rows(f"{_ATTEMPTS} WHERE task_id = %s ORDER BY number", task["task_id"]))
 
     def with_tag(self, search: TagSearch) -> list[FoundTask] | None:
-        """Return one page of the matching tasks, newest first, with their attempts."""
         query = self._matching_ids(search, "DESC", search.limit)
         if query is None:
             return None
@@ -116,7 +110,6 @@ class StoredTasks:
         return [_found_task(row, attempts_by_task[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
-        """Return what `TaskReader.cancelable_with_tag` does, or None if that is empty."""
         # `_matching_ids` ignores the search's own limit, and None means no limit.
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
@@ -128,7 +121,6 @@ class StoredTasks:
         return with_shared_tasks(parent_ids, [task_id for task_id, _ in shared]) or None
 
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
-        """Return the query for the IDs of the matching tasks, or None if there can be none."""
         handler_refs = self._handler_refs(search.handlers)
         if search.handlers and not handler_refs:
             return None
@@ -162,15 +154,13 @@ class StoredTasks:
         return rows[0]["database_id"] if rows else None
 
     def _find(self, select: str, task_id: str) -> Row | None:
-        """Run `select` for the task with this ID, or else with this reference."""
         rows = self._rows_with(select, "task_id", task_id)
         if rows:
             return rows[0]
         rows = self._rows_with(select, "reference", task_id)
         for call in self._tables.rows(_JOINED, task_id):
             rows += self._rows_with(select, "task_id", call["task_id"])
-        # An idempotency key can be used again once its record is pruned, so several tasks can have one reference.
-        # The newest of them, which has the highest ID, is meant.
+        # An idempotency key can be used again once its record is pruned. Its reference then means the newest task.
         return max(rows, key=lambda row: str(row["task_id"]), default=None)
 
     def _rows_with(self, select: str, column: str, value: str) -> list[Row]:
@@ -178,9 +168,9 @@ class StoredTasks:
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
-    """Return the SQL conditions for a search's handlers, states and `before`. `g` is the row in the table of tags."""
+    """`g` is the row in the table of tags."""
     conditions: list[Query] = []
-    task_clauses = ["1 = 1"]  # the conditions on the task's own row; never empty, so that they can be joined
+    task_clauses = ["1 = 1"]  # never empty, so that they can be joined
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
         if values:
             task_clauses.append(f"{column} IN ({_placeholders(values)})")
@@ -188,8 +178,7 @@ def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None)
         conditions.append(("g.task_id < %s", [before.task_id]))
     elif before is not None:
         before_us = (before - _EPOCH) // timedelta(microseconds=1)
-        # The index has no times, but an ID begins with its time in milliseconds. So a bound on the ID narrows the read,
-        # and the test of `created_at` makes it exact.
+        # The index has no times, but an ID begins with its time in milliseconds, so a bound on it narrows the read.
         id_bound = f"{before_us // 1000 + _ID_LEAD_MS:012x}"
         conditions.append(("g.task_id < %s", [id_bound]))
         task_clauses.append(f"t.created_at < {before_us:d}")

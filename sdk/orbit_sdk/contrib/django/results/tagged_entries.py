@@ -1,7 +1,6 @@
-"""Reads the outbox entries that match a search by tag, for `finding.py`.
+"""Reads the outbox entries that match a search by tag.
 
-Waiting and failed entries are results of their own. A task in Orbit needs its entry too, for the result's id and the
-time of the call.
+A task in Orbit needs its entry too, for the result's id and the time of the call.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,7 +24,7 @@ def is_waiting(entry: OutboxEntry) -> bool:
 
 
 def _is_sensitive_call(task: Task) -> bool:
-    """Whether the task is sensitive and came from a call. Children, replays and scheduled runs have no entry."""
+    """Children, replays and scheduled runs have no entry."""
     return bool(task.sensitive) and not (task.parent_task_id or task.replayed_from or task.plan_id)
 
 
@@ -62,7 +61,6 @@ class TaggedEntries:
             yield from self._newest_first(REFUSED_OR_SUPERSEDED, failed, last_failed)
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
-        """Return the entries that created these tasks, by task ID."""
         by_task_id = self._by_reference(found)
         # A sensitive task hides the payload that has its reference, so its entry is found by the task's ID.
         hidden_ids = [
@@ -74,7 +72,6 @@ class TaggedEntries:
         return by_task_id
 
     def _by_reference(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
-        """Return the entries of those tasks whose reference is known, by task ID."""
         task_id_by_reference = {}
         for match in found:
             reference = match.reference or reference_in(match.task)
@@ -99,7 +96,6 @@ class TaggedEntries:
     def _newest_first(
         self, ranges: tuple[Q, ...], condition: Q, last_entry: OutboxEntry | None
     ) -> Iterator[OutboxEntry]:
-        """Yield the unsent entries of the wanted handlers that meet `condition`. See `UnsentEntries` for `ranges`."""
         handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.

@@ -1,10 +1,6 @@
-"""Converts Orbit's failures into the `TaskError` objects that a Django result lists in `errors`.
+"""Converts Orbit's failures into Django's `TaskError` objects (`compat.TaskError`), which need an exception class.
 
-Django expects the path of an exception class for each error. A failure without an exception, such as a lost worker or a
-cancel, gets one of Orbit's own classes.
-
-`compat.TaskError` is Django's class, and the plain `TaskError` is that of Orbit's API. The `error` of a LOST attempt
-explains why its worker never reported an outcome, and does not come from the task's code.
+The `error` of a LOST attempt explains why its worker never reported, and does not come from the task's code.
 """
 
 from collections.abc import Sequence
@@ -21,7 +17,6 @@ def class_path(kind: type[BaseException]) -> str:
 
 
 def errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[compat.TaskError]:
-    """Return one error for each attempt that failed, timed out or lost its worker."""
     errors = []
     for attempt in attempts:
         if attempt.error is not None and attempt.state != "LOST":
@@ -34,7 +29,6 @@ def errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[compa
 
 
 def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
-    """Explain why an attempt failed although it raised no error. Return None if it did not fail."""
     is_lost = attempt.state == "LOST"
     no_report = f"the worker {attempt.worker_name} did not report an outcome"
     if attempt.error is not None:
@@ -55,7 +49,6 @@ def ended_the_task(last: Attempt, row: Task) -> bool:
 
 
 def final_error(row: Task) -> compat.TaskError:
-    """Return the error of a task that has failed, expired or been canceled."""
     if row.superseded_by:
         return error_of_class(OrbitTaskCanceled, "A newer call of the debounced task replaced this one.")
     if row.state is TaskState.FAILED and row.error is not None:
@@ -66,7 +59,6 @@ def final_error(row: Task) -> compat.TaskError:
 
 
 def _reported_error(error: TaskError) -> compat.TaskError:
-    """Return the project's exception if the worker named one, or else OrbitTaskFailed with Orbit's message."""
     details = error.details if isinstance(error.details, dict) else {}
     path = details.get("exception_class")
     summary = f"{error.code}: {error.message}"

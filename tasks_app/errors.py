@@ -1,8 +1,4 @@
-"""The errors of the domain, each with a stable code.
-
-`api/responses/errors.py` maps codes to HTTP statuses, `workers_app/protocol/closing.py` to close codes.
-The SDK has a matching hierarchy of exceptions.
-"""
+"""The errors of the domain, each with a stable code."""
 
 from collections.abc import Sequence
 from typing import Any, ClassVar, Protocol, Self, TypeVar
@@ -27,7 +23,7 @@ class OrbitError(Exception):
         self.message = message or self.default_message
         self.details: list[Detail] = list(details)
         self.retry_after_ms = self.default_retry_after_ms if retry_after_ms is None else retry_after_ms
-        self.parts: Sequence[OrbitError] = ()  # the errors that `combined` has joined; admin forms show each one
+        self.parts: Sequence[OrbitError] = ()
         super().__init__(self.message)
 
     @classmethod
@@ -100,7 +96,6 @@ class _Rows(Protocol[T]):  # a QuerySet: this module must not import Django
 
 
 def first_or_not_found[T](rows: _Rows[T], message: str, *, field: str | None = None) -> T:
-    """The first row. Raises NotFound with `message`, and with a detail if `field` is given."""
     row = rows.first()
     if row is None:
         raise NotFound(message, details=[] if field is None else [{"field": field, "reason": message}])

@@ -54,8 +54,6 @@ def as_ascii(text: str) -> str:
 
 
 class AsciiField(ExactTextField):
-    """Enum values, ids and prefixes: ASCII, one byte per character in every index."""
-
     ascii_only = True
 
     def deconstruct(self) -> Any:
@@ -70,8 +68,6 @@ class AsciiField(ExactTextField):
 
 
 class IdField(AsciiField):
-    """32 lower-case hex digits (`ids.new_id`)."""
-
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs["max_length"] = 32
         super().__init__(*args, **kwargs)

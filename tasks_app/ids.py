@@ -7,7 +7,7 @@ import threading
 NO_ID = "0" * 32  # It is never issued, so no object has it.
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _lock = threading.Lock()
-_last = 0  # the stamp of this process's latest id
+_last = 0
 
 
 def is_id(text: object) -> bool:
@@ -41,5 +41,4 @@ def id_floor(at_us: int) -> str:
 
 
 def time_of(identity: str) -> int:
-    """The time with which an id was stamped, in microseconds, rounded down to a millisecond."""
     return int(identity[:12], 16) * 1000

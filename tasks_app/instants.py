@@ -25,7 +25,6 @@ def process_now_us() -> int:
 
 
 def duration_text(us: int) -> str:
-    """Formats a duration in at most two units: `35 ms`, `3.4 s`, `21 min 13 s`, `2 h 5 min` or `1 d 3 h`."""
     if us < US_PER_SECOND:
         return f"{us // US_PER_MS} ms"
     if us < 60 * US_PER_SECOND:
@@ -69,7 +68,6 @@ def _format_fault(text: str) -> str:
 
 
 def format_rfc3339(at: int | datetime) -> str:
-    """UTC with `Z`; exactly 6 fractional digits when they are not zero, else none."""
     at_us = at if isinstance(at, int) else from_datetime(at)
     whole, fraction = divmod(at_us, US_PER_SECOND)
     return f"{_format_second(whole)}.{fraction:06d}Z" if fraction else f"{_format_second(whole)}Z"

@@ -1,4 +1,4 @@
-"""Orbit's fixed limits, which are part of the public contract. Tunable values are settings. A plan is a schedule."""
+"""Orbit's fixed limits, which are part of the public contract. Tunable values are settings."""
 
 # ruff: noqa: F403, F405
 from tasks_app.shared import backoff, cron
@@ -54,7 +54,7 @@ CRON_LENGTH_MAX = cron.LENGTH_MAX
 NAMESPACE_PLANS_MAX = 1_000_000
 PAUSED_PLANS_MAX = 10_000  # per namespace, unless PAUSED_PLANS_PER_PLAN allows more
 PAUSED_PLANS_PER_PLAN = 10  # multiplied by the namespace's `max_plans`
-PLAN_VERSIONS_MAX = 10_000  # of a plan
+PLAN_VERSIONS_MAX = 10_000
 PLAN_INTERVAL_MS_MIN = 1_000
 MISFIRE_AFTER_MS = 5_000  # a scheduled run that is noticed later than this counts as late
 CATCH_UP_LIMIT_MAX = 1_000

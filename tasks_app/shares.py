@@ -9,5 +9,4 @@ HELD_PER_FREE: Final = 3
 
 
 def may_take(held: int, free: int) -> bool:
-    """Whether a holder of `held` units may take one of `free`. It may hold at most three times what stays free."""
     return free > 0 and (held == 0 or held + 1 <= HELD_PER_FREE * (free - 1))

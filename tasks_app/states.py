@@ -1,19 +1,16 @@
-"""States of a task, their groups, and the table of allowed transitions.
-
-Only `domain/tasks/ledger/transitions.py` changes a task's state.
-"""
+"""States of a task, their groups, and the table of allowed transitions. Only the ledger changes a task's state."""
 
 from django.db import models
 
 
 class TaskState(models.TextChoices):
-    """The states of a task. The comments name the usual ways in and out, and `TRANSITIONS` has all of them."""
+    """The states of a task. `TRANSITIONS` has the ways in and out of each."""
 
-    SCHEDULED = "SCHEDULED", "Scheduled"  # in: accept (not due), retry with back-off. out: due, cancel, deadline
-    READY = "READY", "Ready"  # in: accept (due), due, release, yield, reconcile. out: claim, cancel, deadline
-    RESERVED = "RESERVED", "Reserved"  # in: claim. out: start, release, cancel, deadline
-    RUNNING = "RUNNING", "Running"  # in: start, or a claim that starts at once. out: finish, lease end, release
-    UNKNOWN = "UNKNOWN", "Unknown"  # in: work that may have taken effect and cannot just be retried. out: reconcile
+    SCHEDULED = "SCHEDULED", "Scheduled"
+    READY = "READY", "Ready"
+    RESERVED = "RESERVED", "Reserved"
+    RUNNING = "RUNNING", "Running"
+    UNKNOWN = "UNKNOWN", "Unknown"
     SUCCEEDED = "SUCCEEDED", "Succeeded"
     FAILED = "FAILED", "Failed"
     CANCELED = "CANCELED", "Canceled"
@@ -25,7 +22,7 @@ FINAL_STATES = frozenset({S.SUCCEEDED, S.FAILED, S.CANCELED, S.EXPIRED})
 UNFINISHED = frozenset(set(S) - FINAL_STATES)
 WAITING = frozenset({S.SCHEDULED, S.READY})
 NOT_STARTED = frozenset({S.SCHEDULED, S.READY, S.RESERVED})
-LEASED = frozenset({S.RESERVED, S.RUNNING})  # The task has a lease, and counts against concurrency limits.
+LEASED = frozenset({S.RESERVED, S.RUNNING})  # These states count against concurrency limits.
 HOLDS_RESOURCE_KEY = frozenset({S.RESERVED, S.RUNNING, S.UNKNOWN})
 REPLAYABLE = frozenset({S.FAILED, S.EXPIRED, S.CANCELED})
 
@@ -72,8 +69,6 @@ class AttemptState(models.TextChoices):
 
 
 class WaitKind(models.TextChoices):
-    """What a step that records a deadline belongs to."""
-
     SLEEP = "SLEEP", "Sleep"
     SIGNAL = "SIGNAL", "Signal"  # the timeout of a wait for the signal with the step's name
 
@@ -104,8 +99,6 @@ class InquiryKind(models.TextChoices):
 
 
 class Finding(models.TextChoices):
-    """A worker's answer to an inquiry."""
-
     DONE = "DONE", "done"
     NOT_DONE = "NOT_DONE", "not done"
     FAILED = "FAILED", "failed"
@@ -142,8 +135,6 @@ EVENTS_WITHOUT_REVISION = frozenset(
 
 
 class Policy(models.TextChoices):
-    """How a namespace orders its tasks."""
-
     AGED = "AGED", "Aged"  # A priority is a head start, so a task that has waited long enough goes first.
     STRICT = "STRICT", "Strict"  # A higher priority always goes first.
 
@@ -161,8 +152,6 @@ class RetryPriority(models.TextChoices):
 
 
 class Action(models.TextChoices):
-    """What a credential may do."""
-
     TASKS_SUBMIT = "tasks:submit"
     TASKS_READ = "tasks:read"
     TASKS_CANCEL = "tasks:cancel"

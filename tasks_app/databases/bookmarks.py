@@ -1,8 +1,7 @@
 """Finds where a read of a time-ordered index range can start, so that it skips dead rows on PostgreSQL.
 
 While an old snapshot keeps vacuum from removing dead rows, they pile up at the start of such a range. Its bookmark is
-the time of its first live row. `shared/bookmarks.py` hands bookmarks out only while a snapshot is old, and a background
-thread refreshes them with `_find`.
+the time of its first live row. Bookmarks are used only while a snapshot is old, and a background thread refreshes them.
 """
 
 import time
@@ -20,14 +19,12 @@ FULL_READ_RATIO: Final = 100  # If reading a whole range took 1 second, the next
 _USUAL_COMMIT_US: Final = US_PER_SECOND
 _LATEST_COMMIT_US: Final = int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND
 
-FirstTime = Callable[[Tx, int], int | None]  # returns the time of the first live row from a given time on
+FirstTime = Callable[[Tx, int], int | None]
 
 bookmarks: Final = Bookmarks(lambda sql: Tx().rows(sql))
 
 
 class _Place(NamedTuple):
-    """A bookmark: the time at which reads start, and when (by the monotonic clock) to search the whole range again."""
-
     start_us: int
     full_read_at: float
 
@@ -55,7 +52,7 @@ def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
             first_us = first_time(tx, min(previous.start_us, latest_us) - _LATEST_COMMIT_US)
             full_read_at = previous.full_read_at
         else:
-            first_us = first_time(tx, 0)  # from the start of the range
+            first_us = first_time(tx, 0)
             full_read_at = began_at + FULL_READ_RATIO * (time.monotonic() - began_at)
     start_us = latest_us if first_us is None else min(first_us, latest_us)
     return _Place(start_us, full_read_at)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-Query = tuple[str, Sequence[Any]]  # a statement and its parameters
+Query = tuple[str, Sequence[Any]]
 Rows = Sequence[Sequence[Any]]
 
 # Maps an index that only PostgreSQL has to the index that serves the same queries on the other engines.
@@ -17,8 +17,6 @@ SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
 
 
 class Dialect(ABC):
-    """The SQL of one engine. A transaction has it as `tx.dialect`."""
-
     needs_bookmarks = False  # whether dead rows can pile up in an index, so that reads need bookmarks to skip them
     has_correlated_ranges = True  # whether a subquery seeks to `column > outer.value`, instead of filtering by it
 
@@ -190,7 +188,6 @@ class Dialect(ABC):
     def update_by_id(
         self, table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
     ) -> tuple[str, list[Any]]:
-        """Builds one UPDATE that sets the same columns of several rows, each to its own values."""
         changes: list[str] = []
         params: list[Any] = []
         for name in rows[0]:
@@ -214,7 +211,6 @@ def placeholders(values: Sized) -> str:
 
 
 def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
-    """Builds the SET list of `Dialect.on_conflict`. In `old` and `new`, `{}` stands for the column's name."""
     return ", ".join(
         f"{name} = {value.format(old=old.format(name), new=new.format(name))}" for name, value in changes.items()
     )

@@ -12,7 +12,7 @@ PRIMARY: Final = "PRIMARY"
 
 
 def using_index[M: Model](rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
-    """Asks the server to read the model's table through `index`. With None, or on SQLite, nothing changes."""
+    """Makes the server read the model's table through `index`. With None, or on SQLite, nothing changes."""
     if index is None:
         return rows
     hinted = rows.all()
@@ -24,7 +24,7 @@ def using_index[M: Model](rows: QuerySet[M, Any], index: str | None) -> QuerySet
 
 
 def with_ids[M: Model](model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
-    """Selects rows by primary key. Without the hint, InnoDB scans a table that its statistics describe as small."""
+    """Without the hint, InnoDB scans a table that its statistics describe as small."""
     return using_index(model._default_manager.filter(pk__in=ids), PRIMARY)
 
 
@@ -56,5 +56,4 @@ class _HintedTable(BaseTable):
         return sql + hint, params
 
     def relabeled_clone(self, change_map: Any) -> _HintedTable:
-        """Keeps the hint when the queryset becomes a subquery."""
         return _HintedTable(self.table_name, change_map.get(self.table_alias, self.table_alias), self.index)

@@ -32,7 +32,6 @@ def watch_login(report: Callable[[str], None]) -> None:
 
 
 def lasting_refusal() -> str | None:
-    """Returns the database's message if every login for `REFUSED_LOGIN_SECONDS_MAX` is refused."""
     ends_at = time.monotonic() + REFUSED_LOGIN_SECONDS_MAX
     while (reason := _refusal()) and time.monotonic() < ends_at:
         time.sleep(PAUSE_SECONDS)

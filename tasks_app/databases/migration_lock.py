@@ -9,7 +9,7 @@ from typing import Final
 
 WAIT_SECONDS_MAX: Final = 1_800.0
 HOLD_SECONDS_MAX: Final = 86_400  # how long MySQL lets the connection that has the lock stay idle
-TABLE: Final = "orbit_migration_lock"  # the table that MySQL and MariaDB use for the lock
+TABLE: Final = "orbit_migration_lock"
 
 
 class MigrationLockTimeout(Exception):

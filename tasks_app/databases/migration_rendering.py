@@ -30,7 +30,6 @@ _MODEL_ATTRIBUTES: Final[dict[type[Operation], str]] = {
 
 
 def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
-    """Changes Orbit's forward migrations in `plan`, so that they render only the models that they need."""
     for migration, is_backwards in plan:
         if migration.app_label in _OWN_APPS and not is_backwards:
             migration.operations = list(_with_limited_rendering(migration.operations))
@@ -50,7 +49,6 @@ def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operati
 
 
 def _model_attribute(operation: Operation) -> str:
-    """Returns the attribute that names the operation's only model, or "". Orbit's own operations can declare it."""
     declared: str = getattr(operation, "model_attribute", "")
     return _MODEL_ATTRIBUTES.get(type(operation), declared)
 
@@ -68,8 +66,6 @@ def _change_one_model(operation: Operation, app_label: str, state: ProjectState)
 
 
 class _RenderAllModels(Operation):
-    """Brings all model classes up to date, for a next operation that may use any of them."""
-
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         state.clear_delayed_apps_cache()
         state.is_delayed = False

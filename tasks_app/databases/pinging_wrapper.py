@@ -13,7 +13,7 @@ IDLE_SECONDS_BEFORE_PING = 3.0
 class PingingWrapper(PooledWrapper):
     """The base class of the PostgreSQL and MySQL backends, whose connections can break while they are idle."""
 
-    _used_at = 0.0  # when the connection was last used, in `time.monotonic()` seconds
+    _used_at = 0.0
 
     def get_autocommit(self) -> bool:
         """Returns the mode without a ping, so that a request that needs no database does not wait during an outage."""

@@ -9,7 +9,6 @@ type Parameters = Sequence[object] | Mapping[str, object] | None
 
 
 def with_plain_values(query: str, args: Parameters) -> tuple[str, Parameters]:
-    """Returns an equivalent query, and the values that are left to the driver."""
     if type(args) is not list:
         return query, args
     each_percent_is_a_placeholder = query.count("%") == query.count("%s") == len(args)

@@ -21,10 +21,10 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 
 from tasks_app.shares import may_take
 
-POOL_SETTING: Final = "ORBIT_POOL"  # the pool's key in an entry of DATABASES
+POOL_SETTING: Final = "ORBIT_POOL"
 # The key of the thread that listens for notifications. It keeps its loan, so a shrunken pool does not wait for it.
 LISTENER_KEY: Final = "listener"
-SHRINK_SECONDS: Final = 5.0  # between two calls of `shrink`
+SHRINK_SECONDS: Final = 5.0
 OVERLAPS_MAX: Final = 25  # between two calls of `shrink`; the periodic jobs of an idle server cause fewer
 # How long a thread waits for the one connection of a shrunken pool, before the pool grows.
 TURN_SECONDS_MAX: Final = 0.1
@@ -62,26 +62,23 @@ borrower = _Borrower()
 
 
 class ConnectionPool:
-    """Lends at most `size` connections at once."""
-
     def __init__(self, size: int) -> None:
         if size < 2:
             raise ValueError("a pool needs at least two connections, because one is reserved")
         self.size = size
         self._lock = threading.Lock()
         self._idle: list[Session] = []  # the most recently used last
-        self._waiting: list[Loan] = []  # the oldest first
-        self._held: Counter[Hashable] = Counter()  # the number of loans by key, without the reserve
-        self._reserve: Loan | None = None  # the loan of the reserved connection, while it is lent
+        self._waiting: list[Loan] = []
+        self._held: Counter[Hashable] = Counter()
+        self._reserve: Loan | None = None
         self._is_shrunken = False
-        self._overlaps = 0  # since the last `shrink`
+        self._overlaps = 0
 
     @property
     def waiting(self) -> int:
         return len(self._waiting)
 
     def acquire(self, seconds: float, *, may_use_reserve: bool = False) -> Loan:
-        """Waits for a loan, and returns it. Raises PoolTimeout if the pool has none for this thread after `seconds`."""
         loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
         with self._lock:
             self._waiting.append(loan)
@@ -106,7 +103,7 @@ class ConnectionPool:
         return loan
 
     def release(self, loan: Loan, session: Session | None) -> None:
-        """Ends a loan. `session` is None if its connection was closed."""
+        """`session` is None if the loan's connection was closed."""
         with self._lock:
             if session is not None:
                 self._idle.append(session)
@@ -119,13 +116,12 @@ class ConnectionPool:
             self._lend()
 
     def shrink(self) -> None:
-        """Keeps only one connection if threads have seldom needed two at once since the last call."""
         with self._lock:
             # A thread that is already waiting would not notice a shrink, and so would not make the pool grow again.
             if not self._waiting:
                 self._is_shrunken = self._overlaps <= OVERLAPS_MAX
             self._overlaps = 0
-            idle_max = 0 if self._is_in_use() else 1  # the idle connections to keep, so that one is open in all
+            idle_max = 0 if self._is_in_use() else 1
             while self._is_shrunken and len(self._idle) > idle_max:
                 self._idle.pop(0).close()
 
@@ -152,7 +148,7 @@ class ConnectionPool:
                 self._grant(self._reserve)
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
-            free = self.size - 1 - self._held.total()  # without the reserve
+            free = self.size - 1 - self._held.total()
             if not may_take(self._held[loan.key], free):
                 return
             self._held[loan.key] += 1

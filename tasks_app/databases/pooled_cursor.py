@@ -16,7 +16,7 @@ Row = tuple[Any, ...]
 
 class _Result(NamedTuple):
     rows: Iterator[Row] = iter(())
-    rowcount: int = -1  # the DB-API's value before any statement
+    rowcount: int = -1
     description: Sequence[Sequence[object]] | None = None
     lastrowid: int | None = None
 
@@ -47,7 +47,7 @@ class PooledCursor:
         return self._run(lambda cursor: cursor.executemany(sql, param_list))
 
     def _run(self, send: Callable[[CursorWrapper], object]) -> Self:
-        self.close()  # discards the results of the previous statement
+        self.close()
         with self._borrow_cursor() as cursor:
             send(cursor)
             results = deque([_read(cursor)])

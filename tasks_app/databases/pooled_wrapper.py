@@ -20,29 +20,26 @@ from tasks_app.databases.pooled_cursor import PooledCursor
 from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS
 from tasks_app.shared.driver_errors import refuses_login
 
-login_refused = Signal()  # `login_watch.py` listens to it.
+login_refused = Signal()
 
 
 class PooledWrapper(BaseDatabaseWrapper):
-    """The base class of every engine's `DatabaseWrapper`, which borrows its connection if there is a pool."""
-
     # The names of the wrapper's attributes that describe the driver's connection. They go to the pool with it.
     session_attributes: ClassVar[tuple[str, ...]] = ()
-    has_result_sets: ClassVar[bool] = False  # whether cursors support `nextset()`
+    has_result_sets: ClassVar[bool] = False
     is_lost = False  # set by the engine's backend after a fatal error; the connection is then not used again
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         super().__init__(settings_dict, alias)
-        self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)  # None without a pool
+        self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)
         self._loan: Loan | None = None
-        self._uses = 0  # nested uses of the loan
+        self._uses = 0
         self._transaction_has_use = False  # whether one of those uses is an open transaction
         # Whether to open a new connection instead of reusing an idle one. Unlike `is_lost`, it outlasts a loan.
         self._must_reconnect = False
 
     @contextmanager
     def borrowed(self, *, may_use_reserve: bool = False) -> Iterator[None]:
-        """Keeps one open connection for the whole block."""
         self._begin_use(may_use_reserve=may_use_reserve)
         try:
             self.ensure_connection()
@@ -157,7 +154,6 @@ class PooledWrapper(BaseDatabaseWrapper):
                 self.close()
 
     def _detach(self) -> Session | None:
-        """Returns the connection if another thread can use it, and otherwise closes it."""
         if self.connection is None or self.closed_in_transaction:
             return None
         is_suspect = self.is_lost or self._must_reconnect or not self.autocommit

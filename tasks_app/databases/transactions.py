@@ -38,7 +38,7 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# The least time that a group commit waits for the running one before it starts alongside it (`runtime/patience.py`).
+# The least time that a group commit waits for the running one before it starts alongside it.
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -125,7 +125,7 @@ class Tx:
         return due_at is not None and int(due_at) <= self.now_us
 
     def execute(self, sql: str, params: Sequence[Any] = ()) -> int:
-        """Executes a statement and returns the number of rows matched."""
+        """Returns the number of rows matched."""
         return self._one(sql, params, lambda: self._cursor.rowcount)
 
     def rows(self, sql: str, params: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
@@ -149,9 +149,9 @@ class Tx:
         return self._send(queries, lambda: list(self._cursor.fetchall()))
 
     def script(self, statements: Sequence[Query]) -> list[int]:
-        """Executes several statements, in one round trip if the driver supports it. Returns the rows matched by each.
+        """Executes several statements, in one round trip if the driver supports it.
 
-        Stops at the first statement that fails, and raises its error.
+        Returns the rows matched by each.
         """
         if not self._sends_batches or len(statements) <= 1:
             return [self.execute(sql, params) for sql, params in statements]
@@ -160,7 +160,6 @@ class Tx:
     def script_then_queries(
         self, statements: Sequence[Query], queries: Sequence[Query]
     ) -> tuple[list[int], list[list[tuple[Any, ...]]]]:
-        """Returns the results of `script(statements)` and `queries(*queries)`, in one round trip if possible."""
         if not self._sends_batches:
             return self.script(statements), self.queries(*queries)
         results = self._send([*statements, *queries], lambda: (self._cursor.rowcount, self._rows_if_any()))
@@ -194,7 +193,6 @@ class Tx:
         self._rolls_back = True
 
     def raise_if_failed(self) -> None:
-        """Raises the error of a failed statement that `fn` swallowed."""
         if self._failure is not None:
             raise self._failure
         if self.connection.needs_rollback:
@@ -202,7 +200,7 @@ class Tx:
 
 
 # Checks that `run_transaction` calls before each try. A check raises OperationalError to keep this process from
-# changing the database. `upkeep/copies.py` adds one that refuses a copy of the database.
+# changing the database.
 preconditions: list[Callable[[], None]] = []
 
 
@@ -218,7 +216,6 @@ def transaction_deadline(moment: float) -> Iterator[None]:
 
 
 def seconds_left() -> float:
-    """Returns the time available to a transaction that this thread starts now."""
     return min(TRANSACTION_SECONDS_MAX, borrower.deadline - time.monotonic())
 
 
@@ -238,7 +235,7 @@ def run_transaction[T](
     backend = backend_of(connection)
     ends_at = time.monotonic() + min(seconds_left(), within_seconds)
     for try_number in range(1, TRIES_MAX + 1):
-        committing = False  # whether an error can only have come from COMMIT
+        committing = False
         end_sql = None
         tx: Tx | None = None
         try:
@@ -306,7 +303,6 @@ def run_verified_transaction[T](
         results.append(fn(tx))
         return results[-1]
 
-    # The last result belongs to the try whose COMMIT is in doubt.
     return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]), within_seconds=within_seconds)
 
 
@@ -363,7 +359,6 @@ def violated(error: Exception, *constraints: str) -> bool:
 
 
 def is_lost(error: Exception) -> bool:
-    """Whether the error means that the connection is unusable, so that only a new one can recover."""
     return isinstance(error, InterfaceError) or any(engine.is_lost(error) for engine in ENGINES)
 
 
@@ -372,7 +367,6 @@ UNAVAILABLE_ERRORS: Final = (OperationalError, InterfaceError, CommitOutcomeUnkn
 
 
 def is_database_unavailable(error: BaseException) -> bool:
-    """Whether the database is unreachable: the response is UNAVAILABLE, not INTERNAL, and may be retried."""
     return isinstance(error, UNAVAILABLE_ERRORS)
 
 
@@ -395,5 +389,4 @@ def reading() -> Iterator[Tx]:
 
 
 def database_now_us() -> int:
-    """The database's clock, which stamps the rows, for code outside a transaction."""
     return Tx().now_us

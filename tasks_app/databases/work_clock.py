@@ -11,12 +11,10 @@ from typing import Any, Final
 
 from tasks_app.databases.transactions import Tx
 
-PROBES: Final = 3  # the number of round trips that `calibrate` measures
+PROBES: Final = 3
 
 
 class WorkClock:
-    """A clock that subtracts one network round trip from the elapsed time for each statement that it has counted."""
-
     def __init__(self) -> None:
         self._round_trip_seconds = 0.0
         self._statements = 0
@@ -37,8 +35,6 @@ class WorkClock:
 
     @contextmanager
     def counting(self, tx: Tx) -> Iterator[None]:
-        """Counts the statements of the block."""
-
         def count(execute: Callable[..., Any], *arguments: Any) -> Any:
             self._statements += 1
             return execute(*arguments)

@@ -32,12 +32,10 @@ def limit(text: str) -> int:
 
 
 def limit_or_none(text: str) -> int | str:
-    """A quota, or the word `none`, which removes it."""
     return NONE if _is_none(text) else limit(text)
 
 
 def start_rate(text: str) -> tuple[int, int]:
-    """Reads `100/1m`, as the `orbit` command does. A period without a unit is in milliseconds."""
     starts, slash, period = text.partition("/")
     if not slash:
         raise argparse.ArgumentTypeError("must be STARTS/PERIOD, such as 10/s or 10/1000")
@@ -51,17 +49,14 @@ def start_rate_or_none(text: str) -> tuple[int, int] | str:
 
 
 def seconds(text: str) -> int:
-    """Reads a positive number of seconds, small enough to be stored in microseconds."""
     return _bounded_int(text, 1, QUOTA_MAX // 1_000_000)
 
 
 def overlap_seconds(text: str) -> int:
-    """Reads how long a rotated credential stays valid. With 0, it expires immediately."""
     return _bounded_int(text, 0, QUOTA_MAX // 1_000_000)
 
 
 def actions(text: str) -> tuple[str, ...]:
-    """Actions separated by commas, or by spaces as `orbit_credential list` prints them."""
     names = tuple(text.lower().replace(",", " ").split())
     if not names:
         raise argparse.ArgumentTypeError("must name at least one action")
@@ -82,7 +77,6 @@ def path(text: str) -> Path:
 
 
 def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> dict[str, Any]:
-    """Returns the options in `names` that were given. With the prefix "app_", `--app-max-running` is "max_running"."""
     return {name: options[prefix + name] for name in names if options[prefix + name] is not None}
 
 
@@ -110,7 +104,6 @@ def _bounded_int(text: str, lowest: int, highest: int) -> int:
 
 @contextlib.contextmanager
 def as_command_errors() -> Iterator[None]:
-    """Turns errors of the domain and of the database into one sentence and exit status 1."""
     try:
         yield
     except OrbitError as error:

@@ -50,7 +50,7 @@ def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[],
 def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, actor: Actor) -> dict[str, Any]:
     """Writes a credentials file with the JSON members that `issue` returns, and returns the file's members.
 
-    If the write fails, the credential is revoked. Raises CommandError.
+    If the write fails, the credential is revoked.
     """
     # A server that listens on any other address than a loopback one may be behind a load balancer.
     address = settings.ORBIT.http_addr
@@ -69,7 +69,7 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
 
 
 def refresh_policy(path: Path) -> None:
-    """Updates the priority policy in a credentials file, in one step, because clients may read it at any time."""
+    """Replaces the file in one step, because clients may read it at any time."""
     members = json.loads(path.read_text(encoding="utf-8"))
     namespace = Namespace.objects.filter(pk=members.get("namespace_id")).first()
     if namespace is not None and namespace.policy != members.get("policy"):

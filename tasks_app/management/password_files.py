@@ -7,7 +7,7 @@ from django.core.management.base import CommandError
 
 
 def read_password(path: Path) -> str:
-    """Returns the first line of the file. Raises CommandError, whose message never contains the password."""
+    """Returns the file's first line. The message of a CommandError never contains the password."""
     try:
         text = path.read_text(encoding="utf-8-sig")
     except OSError as error:

@@ -18,10 +18,8 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def timestamp(at: datetime | None) -> str:
-    """To the second, in UTC."""
     return ABSENT if at is None else format_rfc3339(at.replace(microsecond=0))
 
 
 def as_json(document: object) -> str:
-    """Datetimes are formatted as in the API."""
     return json.dumps(document, ensure_ascii=False, indent=2, default=format_rfc3339)

@@ -1,10 +1,7 @@
 """Models of tenants, tasks and plans: tables and their constraints.
 
-A *plan* is a schedule, a *burst* is a debounce group, and a *hold* is a pause of a queue or fairness key that a
-snoozing task has asked for. `states.py` explains the lanes, and the priority policies AGED and STRICT.
-
-An `InstantField` is a `datetime` in Python, and microseconds since the epoch in the database. A `Reference` is a
-foreign key without a database constraint.
+A *plan* is a schedule, and a *burst* is a debounce group. An `InstantField` is a `datetime` in Python, and microseconds
+since the epoch in the database. A `Reference` is a foreign key without a database constraint.
 """
 
 from tasks_app.models.alerts import AlertChannel

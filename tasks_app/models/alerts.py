@@ -1,4 +1,4 @@
-"""The model that remembers which alerts were sent (`domain/alerts/channels.py`)."""
+"""The model that remembers which alerts were sent."""
 
 from django.db import models
 

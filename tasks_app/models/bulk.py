@@ -1,9 +1,6 @@
 """Models of bulk operations: a fixed selection of tasks, and the result for each.
 
 A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results.
-
-A cancel passes over its selection twice. The first pass leaves for later the tasks whose end would let another task
-start, because that other task may be selected too.
 """
 
 from django.db import models

@@ -15,7 +15,6 @@ def check(name: str, condition: Q) -> CheckConstraint:
 
 
 def at_least(name: str, column: str, minimum: int, *, null: bool = False) -> CheckConstraint:
-    """Requires `column` to be at least `minimum`. With `null`, the condition also names NULL as valid."""
     rule = Q(**{f"{column}__gte": minimum})
     return CheckConstraint(name=name, condition=rule | Q(**{f"{column}__isnull": True}) if null else rule)
 
@@ -34,13 +33,11 @@ def is_member(name: str, column: str, values: Iterable[str]) -> CheckConstraint:
 
 
 def exactly_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
-    """Requires `column` to be set when `condition` holds, and NULL otherwise."""
     is_set = Q(**{f"{column}__isnull": False})
     return CheckConstraint(name=name, condition=(is_set & condition) | (~is_set & ~condition))
 
 
 def only_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
-    """Requires `column` to be NULL unless `condition` holds."""
     return CheckConstraint(name=name, condition=Q(**{f"{column}__isnull": True}) | condition)
 
 

@@ -34,7 +34,6 @@ class CountPart(models.Model):
 
 
 def count_sql(connection: BaseDatabaseWrapper, alias: str, key: str, column: str) -> str:
-    """Returns SQL for `column` plus its parts. `alias` is the queue or application, and `key` its primary key."""
     parts = f"SELECT COALESCE(SUM(part.{column}), 0) FROM orbit_count_part part WHERE part.{key} = {alias}.{key}"
     return f"CAST({alias}.{column} + ({parts}) AS {models.BigIntegerField().cast_db_type(connection)})"
 

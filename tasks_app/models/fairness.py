@@ -37,7 +37,7 @@ class FairnessKey(StartRated, Holdable, models.Model):
 
     class Meta:
         db_table = "orbit_fairness_key"
-        default_permissions = ()  # The queue's permissions apply.
+        default_permissions = ()
         constraints = [
             models.UniqueConstraint(fields=["queue", "fairness_key"], name="fairness_key_unique"),
             in_range("fairness_key_weight_in_range", "weight", limits.KEY_WEIGHT_MIN, limits.KEY_WEIGHT_MAX),
@@ -55,7 +55,7 @@ class KeyBacklog(models.Model):
     """Records that a key has claimable tasks of one lane, handler and tier, and where the key ranks in its queue.
 
     The table lets a claim find the next keys in one seek. Every column except the turn can be recomputed from the
-    tasks, and `domain/fairness/backlogs.py` keeps the rows up to date.
+    tasks.
     """
 
     backlog_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key")

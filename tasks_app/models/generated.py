@@ -9,8 +9,6 @@ from tasks_app.states import Lane
 
 
 class ColumnSql(Func):
-    """A literal SQL expression over the columns of one row."""
-
     arity = 0
 
     def __init__(self, sql: str, *, output_field: Field[Any, Any]) -> None:
@@ -26,7 +24,6 @@ class ColumnSql(Func):
 
 
 def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> GeneratedField:
-    """Returns a stored column that the database computes from `sql`."""
     return GeneratedField(
         expression=ColumnSql(sql, output_field=output_field),
         output_field=output_field,

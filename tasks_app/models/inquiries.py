@@ -39,7 +39,7 @@ class Inquiry(models.Model):
 
     class Meta:
         db_table = "orbit_inquiry"
-        default_permissions = ()  # They are shown on the task's page.
+        default_permissions = ()
         constraints = [
             is_member("inquiry_kind_known", "kind", InquiryKind.values),
             at_least("inquiry_after_not_negative", "after_ms", 0),

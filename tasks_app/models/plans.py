@@ -1,7 +1,6 @@
 """Models of plans, and of their versions and firings.
 
 A *source* is a program that declares plans in its code, which its workers regularly send to the server in a *sync*.
-During a deploy, old and new workers may declare different sets of plans, so each set and its workers are recorded.
 """
 
 from django.db import models
@@ -13,7 +12,7 @@ from tasks_app.models.tenancy import Namespace
 
 
 class FiringStatus(models.TextChoices):
-    ACCEPTED = "ACCEPTED", "Accepted"  # A task was submitted.
+    ACCEPTED = "ACCEPTED", "Accepted"
     REFUSED = "REFUSED", "Refused"  # The submission failed, and the firing has the error.
     SKIPPED = "SKIPPED", "Skipped"  # Overlap is not allowed and an earlier task is unfinished, or a unique key is held.
     MISSED = "MISSED", "Missed"  # Its time passed too long ago, and the plan does not make it up.
@@ -71,13 +70,10 @@ class Plan(models.Model):
 
     @property
     def shown_name(self) -> str:
-        """Returns the name to display. Deleting a plan overwrites `name`, so that a new plan can use it."""
         return self.deleted_name or self.name
 
 
 class PlanVersion(models.Model):
-    """One version of a plan's definition."""
-
     plan = Reference(Plan, related_name="version_set", db_comment="the plan that it belongs to")
     version = models.IntegerField(db_comment="1 for the plan's first version")
     definition = LongTextField(db_comment="the definition as JSON, as it was submitted")
@@ -128,8 +124,6 @@ class PlanSet(models.Model):
 
 
 class PlanSetWorker(models.Model):
-    """A worker that declares a set of plans."""
-
     namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
     worker_id = IdField(db_comment="an ID that the worker chooses")
     plan_set = Reference(PlanSet, db_comment="the set of plans that the worker declares")

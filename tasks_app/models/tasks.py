@@ -18,7 +18,7 @@ _CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")
 
 
 class Task(models.Model):
-    """One stored call of a handler. Only `domain/tasks/ledger/transitions.py` changes its state.
+    """One stored call of a handler. Only the ledger changes its state.
 
     The task's admin page lists its fields in the order in which they are declared.
     """
@@ -234,8 +234,7 @@ class Task(models.Model):
             only_when("task_dismissed_only_when_failed", "dismissed_at", condition=Q(state=TaskState.FAILED)),
         ]
         indexes = [
-            # Lets a claim read tasks in order, with one seek per queue, lane and handler. See
-            # docs/internals/decisions/dispatch.md.
+            # Lets a claim read tasks in order, with one seek per queue, lane and handler.
             models.Index(fields=["queue", "state", "lane", "handler", *_CLAIM_ORDER], name="task_to_claim"),
             # Lets maintenance find the due tasks of each application, oldest first.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),
@@ -244,8 +243,7 @@ class Task(models.Model):
                 fields=["resource", "state", "lane", "queue", "handler", *_CLAIM_ORDER],
                 name="task_waiting_for_resource",
             ),
-            # Counts the running tasks of a fairness key, and finds its ready tasks in order. See
-            # docs/internals/decisions/keys.md.
+            # Counts the running tasks of a fairness key, and finds its ready tasks in order.
             models.Index(
                 fields=["queue", "state", "fairness_key", "lane", "handler", *_CLAIM_ORDER], name="task_of_fairness_key"
             ),
@@ -340,7 +338,7 @@ class Step(models.Model):
 
     class Meta:
         db_table = "orbit_step"
-        default_permissions = ()  # They are shown on the task's page.
+        default_permissions = ()
         constraints = [
             models.UniqueConstraint(fields=["task", "name"], name="step_name_unique"),
             is_member("step_state_known", "state", StepState.values),
@@ -369,7 +367,7 @@ class Wait(models.Model):
 
     class Meta:
         db_table = "orbit_wait"
-        default_permissions = ()  # They are shown on the task's page.
+        default_permissions = ()
         indexes = [models.Index(fields=["child_id"], name="wait_for_child")]
 
     def __str__(self) -> str:
@@ -385,7 +383,7 @@ class Child(models.Model):
 
     class Meta:
         db_table = "orbit_child"
-        default_permissions = ()  # They are shown on the task's page.
+        default_permissions = ()
         indexes = [models.Index(fields=["parent_id", "child_id"], name="child_of_parent")]
 
     def __str__(self) -> str:

@@ -14,14 +14,11 @@ from tasks_app.states import Policy, RetryPriority
 
 
 class StartRated:
-    """A mixin for models that limit how many tasks start per period."""
-
     start_rate_starts: Any
     start_rate_per_ms: Any
 
     @property
     def start_rate(self) -> tuple[int, int] | None:
-        """Returns the rate limit as (starts, per_ms), or None if there is none."""
         return None if self.start_rate_starts is None else (self.start_rate_starts, self.start_rate_per_ms)
 
 
@@ -114,8 +111,6 @@ class Namespace(models.Model):
 
 
 class Holdable:
-    """A mixin for queues and fairness keys, which a snoozed task can put on hold. `held_until` can be in the past."""
-
     held_until: Any
 
     @property
@@ -162,7 +157,7 @@ class Queue(StartRated, Holdable, models.Model):
     revision = models.BigIntegerField(default=1, db_comment="increases with each change of the settings")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    # From here to `keyless_turn`, "key" means a fairness key (`rules/key_choice.py`).
+    # From here to `keyless_turn`, "key" means a fairness key.
     key_max_running = models.BigIntegerField(
         null=True, db_comment="default max_running of each fairness key; NULL: no limit"
     )
@@ -225,7 +220,6 @@ class Queue(StartRated, Holdable, models.Model):
 
     @property
     def key_start_rate(self) -> tuple[int, int] | None:
-        """Returns the default rate limit of a fairness key as (starts, per_ms), or None if there is none."""
         starts, per_ms = self.key_start_rate_starts, self.key_start_rate_per_ms
         return None if starts is None or per_ms is None else (starts, per_ms)
 

@@ -35,7 +35,6 @@ _SAFE_NUMBERS: Final = frozenset(
 
 
 def error_fields(error: BaseException) -> dict[str, int | str]:
-    """The fields that name the cause in a log line without a traceback."""
     return {"error": type(error).__name__, "code": code_of(error) or 0, "detail": safe_message(error)}
 
 
@@ -61,7 +60,6 @@ def without_data(text: str, error: BaseException) -> str:
 def _with_causes(error: BaseException) -> list[BaseException]:
     chain = [error]
     for link in chain:  # The loop also visits what it appends.
-        # A missing cause or context is replaced by `link`, which is in the chain already.
         reached = {link.__cause__ or link, link.__context__ or link}
         chain += reached.difference(chain)
     return chain
@@ -69,7 +67,7 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 
 def _safe_part(error: BaseException) -> str:
     code = code_of(error)
-    diagnostics = getattr(error, "diag", None)  # Only PostgreSQL's driver has these.
+    diagnostics = getattr(error, "diag", None)
     if not code:  # The error comes from the driver itself, and not from the server.
         return str(error).strip() if _is_about_connection(error) else WITHHELD
     is_safe_code = code in _SAFE_NUMBERS or (isinstance(code, str) and code.startswith(_SAFE_PREFIXES))

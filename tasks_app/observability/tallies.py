@@ -1,6 +1,6 @@
-"""Counts in memory what happens to tasks, by minute, queue and handler; `domain/reports/throughput.py` stores it.
+"""Counts in memory what happens to tasks, by minute, queue and handler, after their commits.
 
-Called after commits. Unsaved counts are lost when the process exits, which is acceptable for charts.
+Unsaved counts are lost when the process exits, which is acceptable for charts.
 """
 
 import threading
@@ -39,7 +39,6 @@ _tallies: Tallies = {}
 def count(
     event: EventType, queue_id: str, handler_ref: int, ran_us: int | None = None, *, waited_us: int | None = None
 ) -> None:
-    """Counts a task event now, with the run time of an attempt that ends or the queue wait of one that starts."""
     with _lock:
         count_in(_tallies, process_now_us(), event, queue_id, handler_ref, ran_us, waited_us=waited_us)
 
@@ -54,7 +53,6 @@ def count_in(
     *,
     waited_us: int | None = None,
 ) -> None:
-    """Adds an event to `tallies`. An event without a counter, such as CANCELED, may still add a run time."""
     index = _EVENT_INDEXES.get(event)
     if index is None and ran_us is None:
         return
@@ -73,7 +71,6 @@ def count_in(
 
 
 def drain() -> Tallies:
-    """Returns the counts since the last call, and resets them."""
     global _tallies
     with _lock:
         tallies, _tallies = _tallies, {}
@@ -81,7 +78,6 @@ def drain() -> Tallies:
 
 
 def restore(tallies: Tallies) -> None:
-    """Puts back counts that could not be stored, so that the next `drain` returns them."""
     with _lock:
         for key, counters in tallies.items():
             current = _tallies.get(key)

@@ -38,7 +38,7 @@ RUN_SECONDS = Histogram(
     buckets=_BUCKETS,
 )
 
-Key = tuple[str, int]  # queue_id, handler_ref
+Key = tuple[str, int]
 
 
 class Names(NamedTuple):
@@ -49,8 +49,6 @@ class Names(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """A task that has reached a final state or UNKNOWN."""
-
     key: Key
     task_id: str
     state: TaskState
@@ -74,7 +72,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.needs_names = threading.Event()
-        self._lock = threading.Lock()  # protects `_waiting`
+        self._lock = threading.Lock()
         self._waiting: list[tuple[Key, Callable[[_Series], None]]] = []
         self._series: dict[Key, _Series] = {}
         self._unnamed = _Series(Names(), Names())
@@ -108,7 +106,7 @@ class Recorder:
         record(series or self._unnamed)
 
     def name_waiting(self, look_up: Callable[[Collection[Key]], Mapping[Key, Names]]) -> None:
-        """Looks up the names of the waiting records, and records them. If `look_up` raises, they keep waiting."""
+        """If `look_up` raises, the records keep waiting."""
         with self._lock:
             waiting = self._waiting.copy()
         if not waiting:

@@ -1,7 +1,6 @@
 """Defines the metrics of tasks, and the functions that log and count events for other modules.
 
 Metrics use base units, and are named `orbit_…_total` or `orbit_…_seconds`. Each label has a fixed set of values.
-The metrics that name queues and handlers are in `task_metrics.py`.
 """
 
 import logging
@@ -55,8 +54,6 @@ OUTBOX_ENTRIES = Counter("orbit_outbox_entries_total", "Attempts to send outbox 
 
 
 class TokenOwner(NamedTuple):
-    """Whose token a request has: the application's ID, and the names for the access log."""
-
     application_id: str
     application: str
     namespace: str
@@ -130,7 +127,6 @@ def batch_item_failed(error: Exception, *, is_outage: bool) -> None:
 
 
 def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:
-    """Counts a try to send an entry. `result` is "sent", "later" or "refused", which needs an operator."""
     OUTBOX_ENTRIES.labels(result=result).inc()
     if result == "refused":
         logger.error("outbox entry rejected", extra={"entry": entry, "code": code})
@@ -170,7 +166,6 @@ def lateness_ended() -> None:
 
 
 def starvation(*, began: bool, **extra: Any) -> None:
-    """Logs that a priority's oldest due task has begun or ceased to wait longer than `ORBIT_STARVATION_ALERT_MS`."""
     if began:
         logger.warning("priority is starving", extra=extra)
     else:

@@ -17,7 +17,6 @@ def start(tracer: Any) -> None:
 
 @contextmanager
 def request(method: str, traceparent: str | None) -> Iterator[Any]:
-    """Yields the span of one API request, or None while traces are off. `traceparent` names the caller's span."""
     if _tracer is None:
         yield None
         return
@@ -31,7 +30,6 @@ def request(method: str, traceparent: str | None) -> Iterator[Any]:
 
 
 def record_response(span: Any, *, route: str, status: int, request_id: str) -> None:
-    """Records the response; `route` is the pattern of its path, without ids."""
     if span is not None:
         span.update_name(f"orbit {route}")
         span.set_attributes({"http.route": route, "http.response.status_code": status, "orbit.request_id": request_id})
@@ -42,7 +40,6 @@ def record_response(span: Any, *, route: str, status: int, request_id: str) -> N
 
 
 def ids_of(span: Any) -> tuple[str, str, str]:
-    """(trace id, span id, flags) in the hex format of W3C Trace Context."""
     context = span.get_span_context()
     return f"{context.trace_id:032x}", f"{context.span_id:016x}", f"{int(context.trace_flags):02x}"
 

@@ -23,7 +23,7 @@ from tasks_app.shared.version import VERSION
 USER_AGENT: Final = f"orbit/{VERSION}"
 RETRY_AFTER_SECONDS_MAX: Final = 3600
 
-_ssl_context = cache(ssl.create_default_context)  # created on first use, and then shared
+_ssl_context = cache(ssl.create_default_context)
 
 
 class CallFault(StrEnum):
@@ -45,7 +45,7 @@ class CallResult:
     body: bytes
     fault: CallFault | None
     elapsed_ms: int
-    retry_after_ms: int = 0  # the delay that the peer asked for with `Retry-After`
+    retry_after_ms: int = 0
 
     @property
     def is_success(self) -> bool:
@@ -64,10 +64,7 @@ def call_once(
     more_headers: Mapping[str, str] | None = None,
     may_reach: Callable[[str], bool] = lambda address: True,
 ) -> CallResult:
-    """Returns the response, or why there is none. It never raises for peer or network errors.
-
-    `may_reach` filters the numeric addresses that the host resolves to.
-    """
+    """Never raises for peer or network errors. `may_reach` filters the numeric addresses that the host resolves to."""
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
     status: int | None = None

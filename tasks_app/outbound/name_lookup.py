@@ -22,7 +22,7 @@ def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
     try:
         return _resolve(host, port, socket.AI_NUMERICHOST)
     except socket.gaierror:
-        pass  # a host name, not a numeric address
+        pass
     if not _lookups.acquire(timeout=max(0, deadline - time.monotonic())):
         raise TimeoutError("too many DNS lookups are pending")
     found: Future[list[str]] = Future()
@@ -31,7 +31,7 @@ def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
         try:
             found.set_result(_resolve(host, port))
         except BaseException as error:
-            found.set_exception(error)  # re-raised in the waiting caller
+            found.set_exception(error)
         finally:
             _lookups.release()
 

@@ -1,7 +1,7 @@
 """Data classes for work on attempts: the claimant, the items of a worker's messages, and their results.
 
 Each item is one object that passes through all layers. The protocol parses it, the connection adds the fields that the
-worker does not send, and the domain applies it and returns a `Result`.
+worker does not send, and the domain applies it and returns a `Result`. Results and details are JSON text as sent.
 """
 
 import hashlib
@@ -15,13 +15,11 @@ from tasks_app.errors import OrbitError
 from tasks_app.rules.endings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
-UNKNOWN_TASK: Final = ""  # the `task_id` until the connection fills it in; unrelated to the state UNKNOWN
+UNKNOWN_TASK: Final = ""  # the `task_id` until the connection fills it in
 NO_TOKEN: Final = 0  # the `fencing_token` that the parser gives an item with a malformed attempt ID or token
 
 
 class Answer(Enum):
-    """The status of one item, as named in the worker protocol."""
-
     STARTED = "STARTED"
     LEASE_LOST = "LEASE_LOST"  # to a start: the reservation has expired, or was taken or yielded
     CANCELED = "CANCELED"
@@ -30,8 +28,8 @@ class Answer(Enum):
     LIMITED = "LIMITED"  # to a start: a limit has been reached since the claim; the reservation is released
     RENEWED = "RENEWED"
     RECORDED = "RECORDED"  # The step, or an answer that did not settle an inquiry, is stored.
-    COMMITTED = "COMMITTED"  # The outcome is stored.
-    ALREADY = "ALREADY"  # The same step or outcome was stored earlier.
+    COMMITTED = "COMMITTED"
+    ALREADY = "ALREADY"
     INVALID = "INVALID"  # The item is malformed or not allowed. `Result.message` says why.
     RELEASED = "RELEASED"
     LOST = "LOST"  # to any other item: the worker no longer owns the attempt
@@ -54,7 +52,7 @@ class AttemptRef:
     namespace_id: str
     # True if the claim has started the attempt, but its code never ran: the offer was not sent, or the worker says so.
     unsent: bool = False
-    queue_scope: frozenset[str] | None = None  # of the connection's credential; None: every queue
+    queue_scope: frozenset[str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +65,7 @@ class Claimant:
     session_id: str
     queue_ids: tuple[str, ...]
     handler_refs: tuple[int, ...]
-    resource_keys: bool  # whether it accepts tasks that have a resource key
+    resource_keys: bool
 
 
 class Declaration(NamedTuple):
@@ -79,7 +77,6 @@ class Declaration(NamedTuple):
 
     @property
     def kind(self) -> InquiryKind | None:
-        """The kind of inquiry that the worker can answer for the handler, if any."""
         if self.is_atomic:
             return InquiryKind.ATOMIC
         return None if self.reconcile_after_ms is None else InquiryKind.TASK
@@ -90,13 +87,11 @@ UNDECLARED: Final = Declaration()
 
 @dataclass(frozen=True, slots=True)
 class Starter:
-    """The worker session for which attempts are started. The transaction that starts them checks its credential."""
-
     credential_id: str
     session_id: str
     worker_name: str
     supports_steps: bool = False
-    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by handler id
+    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)
 
     def reconciles(self, handler_ref: int) -> bool:
         """Whether the handler has a reconcile function, which makes its tasks unsafe to repeat without asking."""
@@ -116,7 +111,6 @@ class Item:
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:
-        """The attempts that the item's transaction acts on."""
         return (self.ref,)
 
 
@@ -148,7 +142,7 @@ class StepEvent(Enum):
 class StepItem(Item):
     name: str
     event: StepEvent
-    result: str | None = None  # JSON text as sent; only with DONE
+    result: str | None = None
     reconcile_after_ms: int | None = None  # only with BEGUN: asks for an inquiry if the step is left open
     reconcile_call: str | None = None  # JSON text as sent, for the worker that answers the inquiry
     wait_kind: str | None = None  # only with DONE: the result is the deadline of this `WaitKind`
@@ -156,8 +150,6 @@ class StepItem(Item):
 
 @dataclass(frozen=True, slots=True)
 class RecordedStep:
-    """A step as it is sent to the next attempt."""
-
     name: str
     is_open: bool
     result: str | None
@@ -192,7 +184,7 @@ class Snooze:
 class ErrorReport:
     code: str
     message: str
-    details: str | None = None  # JSON text as sent
+    details: str | None = None
 
 
 @dataclass(slots=True)
@@ -200,12 +192,12 @@ class FinishItem(Item):
     """Reports the outcome of an attempt, and may name a reservation to start in its slot."""
 
     outcome: Report
-    result: str | None = None  # JSON text as sent
+    result: str | None = None
     error: ErrorReport | None = None
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: Wait | None = None  # The outcome WAITING has either this or `snooze`.
-    next: AttemptRef | None = None  # a reservation that takes over the slot
+    next: AttemptRef | None = None
     starter: Starter | None = None  # set if `next` is to start in the same transaction as this finish
     connection_id: str = ""  # the connection whose slot this frees; a claim in the same transaction may refill it
     # Whether the task asked for a retry. Under the mode ON_REQUEST, it gets one only then. Stored digests lack it.
@@ -222,7 +214,6 @@ class FinishItem(Item):
 
     @property
     def next_start(self) -> StartItem | None:
-        """The start of `next`, if it belongs in this finish's transaction."""
         return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
     def digest(self) -> bytes:
@@ -257,8 +248,6 @@ def error_json(code: str, message: str, details: str | None = None, *, cause: st
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The answer to one item, with the values that belong to it."""
-
     attempt_id: str
     answer: Answer
     lease_until: int | None = None
@@ -266,8 +255,8 @@ class Result:
     state: TaskState | None = None
     revision: int | None = None
     message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
-    code: str = "INVALID_ARGUMENT"  # goes with `message`
+    code: str = "INVALID_ARGUMENT"
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
-    next: Result | None = None  # the answer to `FinishItem.next`
+    next: Result | None = None
     # Only with the answer LOST to a renewal: the worker need not stop this Celery task, as nothing replaces it yet.
     may_continue: bool = False

@@ -13,12 +13,11 @@ class OpenGroup(NamedTuple):
     """A debounce group whose newest task has never started, so that the next submit replaces it."""
 
     task_id: str
-    began_at: int  # when the group's first task was accepted
-    due_at: int  # when its newest task is due
+    began_at: int
+    due_at: int
 
 
 def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
-    """Returns when a task that is accepted at `now_us` is due. `group` is None for the first task of a group."""
     after_wait = now_us + debounce.wait_ms * US_PER_MS
     if group is None or debounce.max_wait_ms is None:
         return after_wait

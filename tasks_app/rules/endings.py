@@ -13,7 +13,6 @@ from enum import Enum, StrEnum
 from tasks_app.rules.retries import RetryPolicy, retry_at
 from tasks_app.states import AttemptState, EventType, RetryMode, TaskState
 
-# Error codes.
 WORKER_LOST = "WORKER_LOST"
 ATTEMPT_TIMEOUT = "ATTEMPT_TIMEOUT"
 STEP_UNKNOWN = "STEP_UNKNOWN"
@@ -21,8 +20,6 @@ DRAIN_EXPIRED = "DRAIN_EXPIRED"  # the code of a LOST report for an attempt that
 
 
 class StopReason(Enum):
-    """Why the attempt should stop: the rows of the table. If several apply, the first takes precedence."""
-
     CANCEL = "cancel requested"
     DEADLINE = "deadline passed"
     ATTEMPT_TIMEOUT = "attempt time-out passed"
@@ -42,8 +39,6 @@ class Report(StrEnum):
 
 @dataclass(frozen=True)
 class Running:
-    """The relevant columns of a RUNNING task. `attempts` counts its starts, including the current one."""
-
     retry: RetryPolicy
     attempts: int
     max_attempts: int
@@ -79,7 +74,7 @@ class Ending:
 
 
 def stop_reason(running: Running, now_us: int) -> StopReason:
-    """Returns why the attempt should stop at `now_us`. A limit counts as passed at its exact instant."""
+    """A limit counts as passed at its exact instant."""
     if running.cancel_requested:
         return StopReason.CANCEL
     if running.deadline_at is not None and running.deadline_at <= now_us:
@@ -100,10 +95,7 @@ def ending_of(
     retry_requested: bool = False,
     retry_after_ms: int | None = None,
 ) -> Ending:
-    """Looks up `running` and `report` in the table. The last three arguments apply to a FAILED report.
-
-    `random_unit` is a random number from 0 to 1, for the jitter of a retry's delay.
-    """
+    """The last three arguments apply to a FAILED report. `random_unit`, from 0 to 1, sets the jitter of a retry."""
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.
@@ -120,7 +112,7 @@ def ending_of(
         return _end(TaskState.SUCCEEDED, AttemptState.SUCCEEDED, running.losses)
     if report is Report.FAILED:
         at = None
-        is_still_wanted = reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT)  # neither canceled nor expired
+        is_still_wanted = reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT)
         if retryable and is_still_wanted:
             at = _next_attempt_at(running, now_us, random_unit, retry_after_ms, is_requested=retry_requested)
         if at is not None:
@@ -173,7 +165,6 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
         return _end(TaskState.CANCELED, AttemptState.CANCELED, running.losses)
     if reason is StopReason.DEADLINE:
         return _end(TaskState.EXPIRED, AttemptState.CANCELED, running.losses)
-    # The attempt was stopped at its timeout.
     at = _next_attempt_at(running, now_us, random_unit, retry_after_ms=None)
     if at is not None:
         return _retry(running, at, now_us, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)

@@ -25,8 +25,6 @@ class Subject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Respondent:
-    """A worker that answers inquiries. `handlers` has the declaration of each of its handlers, by handler id."""
-
     credential_id: str
     worker_name: str
     queue_ids: tuple[str, ...]
@@ -77,5 +75,4 @@ class Reply:
 
 
 def backoff(asks: int) -> timedelta:
-    """Returns how long to wait before asking again, after `asks` calls."""
     return timedelta(seconds=min(2 ** (asks - 1), INQUIRY_BACKOFF_SECONDS_MAX))

@@ -25,12 +25,10 @@ Key = str | None  # None stands for the tasks without a key
 
 
 class Contender(NamedTuple):
-    """A key that has a claimable task."""
-
     key: Key
     weight: int
-    running: int  # reserved and running tasks
-    turn: int  # on the queue's clock
+    running: int
+    turn: int
     turn_at: int  # when it got that turn
     allowance: int | None = None  # how many more tasks its limits allow, at least 1; None without limits
 
@@ -99,17 +97,14 @@ def share_of(running: int, weight: int) -> int:
 
 
 def running_of(share: int, weight: int) -> int:
-    """Returns the number of reserved and running tasks from a stored share. It is the inverse of `share_of`."""
-    return -(-share * weight // _SHARE_SCALE)  # rounded up
+    return -(-share * weight // _SHARE_SCALE)
 
 
 def next_turn(clock: int, weight: int) -> int:
-    """Returns the turn of a key that joins the round now."""
     return clock + ROUND // weight
 
 
 def take_turn(clock: int, turn: int, weight: int) -> tuple[int, int]:
-    """Returns the clock and the key's next turn, after the key was served."""
     clock = max(clock, turn)
     return clock, next_turn(clock, weight)
 
@@ -127,13 +122,10 @@ class Position(NamedTuple):
 
 @dataclass(slots=True)
 class RoundRobin:
-    """A queue's clock, and the positions of some of its keys."""
-
     clock: int
     positions: dict[Key, Position]
 
     def serve(self, key: Key) -> ServedKey:
-        """Uses the key's turn in a claim's own copy of the round robin. Returns a record of that for `replay`."""
         position = self.positions.get(key)
         if position is None:
             return ServedKey(key, None)
@@ -184,8 +176,6 @@ def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit
 
 
 class _Rank(NamedTuple):
-    """A key's sort order for the next slot; the lowest goes first."""
-
     share: int
     turn: int
     turn_at: int
@@ -208,8 +198,8 @@ def _most_tasks(contender: Contender, rivals: Sequence[_Rank], room: int, *, is_
     `rivals` has the sorted ranks of the competing keys. `is_rival` says whether this key's own rank is among them.
     """
     count, rank = 0, _rank(contender)
-    ahead = bisect_left(rivals, rank)  # the number of rivals that get a slot before this key's next task
-    while count + ahead < room and count != contender.allowance:  # An allowance of None never stops the loop.
+    ahead = bisect_left(rivals, rank)
+    while count + ahead < room and count != contender.allowance:
         count += 1
         # A key's turn only increases, so its current turn gives the best rank that it can have.
         rank = _Rank(share_of(contender.running + count, contender.weight), rank.turn, rank.turn_at, rank.name)

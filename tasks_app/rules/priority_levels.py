@@ -19,7 +19,6 @@ _LEVEL_STARTS: Final = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest Django pr
 
 
 def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
-    """Returns the levels with which the parent may have published this child before the policy changed."""
     levels: set[int] = set()
     # AGED refuses negative levels, so a parent that used one under STRICT now has to send another.
     if policy is Policy.AGED:
@@ -45,12 +44,12 @@ def possible_levels(priority: int) -> list[int]:
         aged, unknown_policy = 1, 0
     else:
         aged = unknown_policy = 0
-    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))  # without duplicates
+    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))
 
 
 def _django_priority(payload: str) -> int | None:
     members = parse_document(payload).members() if payload.startswith("{") else {}
     if not is_call(members) or "priority" not in members:
         return None
-    written = members["priority"].raw  # the JSON text, which may be of any type or size
+    written = members["priority"].raw
     return next((priority for priority in DJANGO_PRIORITIES if str(priority) == written), None)

@@ -13,11 +13,6 @@ from tasks_app.states import RetryMode
 
 @dataclass(frozen=True)
 class RetryPolicy:
-    """Whether and when a failed attempt is repeated, with every default filled in.
-
-    `sent` is the member of the request that it was read from, if any.
-    """
-
     mode: str
     max_attempts: int
     initial_backoff_ms: int
@@ -35,7 +30,6 @@ class RetryPolicy:
         return cls(*astuple(Retry(RetryMode.SAFE, **numbers).with_defaults()))
 
     def as_member(self) -> Retry:
-        """Returns the policy as the member `retry` of a request or a document."""
         if self.mode == RetryMode.NEVER:
             return Retry(RetryMode.NEVER.value)
         return Retry(str(self.mode), self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier)
@@ -54,10 +48,7 @@ def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
 
 
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
-    """Returns the delay after attempt `attempt_n` (from 1): `initial × multiplier^(n−1)`, capped, then ± 20 %.
-
-    `random_unit` in [0, 1] selects the jitter: 0 is −20 %, 0.5 none, 1 is +20 %.
-    """
+    """`attempt_n` counts from 1. `random_unit` in [0, 1] selects the jitter, from −20 % to +20 %."""
     if attempt_n < 1 or not 0 <= random_unit <= 1:
         raise ValueError("the attempt number must be at least 1 and the random value must be in [0, 1]")
     # Integers until the cap is applied: the power may be too large for a float.
@@ -74,10 +65,7 @@ def retry_at(
     random_unit: float,
     retry_after_ms: int | None = None,
 ) -> int | None:
-    """Returns when the next attempt may start (microseconds), or None if that would not be before the deadline.
-
-    A worker's own `retry_after_ms` is taken as it is, in place of the back-off.
-    """
+    """Returns None if the retry would not be before the deadline. `retry_after_ms` replaces the backoff."""
     delay_ms = backoff_ms(policy, attempt_n, random_unit) if retry_after_ms is None else retry_after_ms
     at = now_us + delay_ms * US_PER_MS
     return at if deadline_at is None or at < deadline_at else None

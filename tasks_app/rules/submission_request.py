@@ -57,7 +57,7 @@ class SubmitRequest(TaskRequest, kw_only=True):
     payload: Annotated[str, PAYLOAD_SIZE]  # type: ignore[assignment]  # the JSON text exactly as sent
     available_at: int | None = None  # type: ignore[assignment]  # microseconds
     retry: RetryPolicy = NEVER  # type: ignore[assignment]
-    path: str = ""  # of the task in its document
+    path: str = ""
     payload_digest: bytes = b""  # of the payload's canonical form; computed from `payload` if it is empty
 
 
@@ -71,12 +71,10 @@ class BatchRequest(Message):
 
 
 def read_task(node: JsonNode) -> SubmitRequest:
-    """Parses the task object at `node`. Raises for structural faults."""
     return request_of(read_structure(node, TaskRequest), node.path, node.plain)
 
 
 def read_batch(document: JsonNode) -> list[tuple[str, SubmitRequest]]:
-    """Parses `POST /v1/tasks:batch` into (idempotency key, request) pairs. Raises for structural faults."""
     requests: list[tuple[str, SubmitRequest]] = []
     index_by_key: dict[str, int] = {}
     for index, item in enumerate(read_structure(document, BatchRequest).items):
@@ -109,7 +107,6 @@ def request_of(task: Message, path: str, plain: dict[str, Any]) -> SubmitRequest
 
 
 def check_idempotency_key(values: Sequence[str]) -> str:
-    """Returns the one value of the `Idempotency-Key` header, quotes included. Raises InvalidArgument."""
     if len(values) != 1:
         raise InvalidArgument.field("Idempotency-Key", "is required" if not values else "must be sent exactly once")
     if _KEY.fullmatch(values[0]) is None:
@@ -118,7 +115,6 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 
 
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
-    """Returns one error with all invalid values of the request, in a namespace of that policy, or None."""
     faults = value_faults(request, request.path, priority=_PRIORITY_RULES[policy])
     if request.retry is not NEVER:
         faults += value_faults(request.retry.sent or request.retry.as_member(), child_path(request.path, "retry"))
@@ -126,7 +122,6 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
 
 
 def time_fault(request: SubmitRequest, now_us: int, group: OpenGroup | None = None) -> OrbitError | None:
-    """Returns the error in the times of a valid request, if it were accepted at `now_us` into this debounce group."""
     faults = []
     if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
         faults.append(Fault("available_at", f"must be at most {limits.HORIZON_DAYS_MAX:,} days ahead"))
@@ -175,7 +170,6 @@ def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | N
 
 
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
-    """Returns the SHA-256 (32 bytes) of the request's canonical form. Equivalent requests have the same digest."""
     normalized = _normalized(request, policy)
     return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
 
@@ -197,7 +191,6 @@ def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
 
 
 def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
-    """Returns the members that digests cover, in a form that is equal for equivalent requests."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
     retry, priority = request.retry, request.priority
     # An omitted priority equals 0 only under AGED and without a parent. Otherwise it is inherited from the queue, the
@@ -212,7 +205,7 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
         "payload": payload_digest.hex(),
         "priority": priority,
         "available_at": request.available_at,
-        "delay_ms": request.delay_ms or None,  # 0 is equivalent to an omitted delay
+        "delay_ms": request.delay_ms or None,
         "expires_in_ms": request.expires_in_ms,
         "attempt_timeout_ms": request.attempt_timeout_ms,
         "retry": [retry.mode, retry.max_attempts, retry.initial_backoff_ms, retry.max_backoff_ms, retry.multiplier],

@@ -9,7 +9,6 @@ SECURITY: Final = [{"$ref": "#/components/securitySchemes/bearer"}]
 
 
 def document(info: Schema, *, channels: Schema, operations: Schema, credential: str, **components: Schema) -> Schema:
-    """Returns the whole document. `credential` describes the bearer token that `SECURITY` refers to."""
     bearer = {"type": "http", "scheme": "bearer", "description": credential}
     return {
         "asyncapi": "3.1.0",
@@ -31,7 +30,6 @@ def channel(address: str, description: str, names: Iterable[str], headers: Schem
 
 
 def on(channel: str, *names: str) -> Schema:
-    """Refers to the named messages on a channel, for use in an operation or in its reply."""
     return {
         "channel": {"$ref": f"#/channels/{channel}"},
         "messages": [{"$ref": f"#/channels/{channel}/messages/{name}"} for name in names],

@@ -14,7 +14,6 @@ def has_foreign_origin(scope: Mapping[str, Any]) -> bool:
 
 
 def bearer_token(scope: Mapping[str, Any]) -> str:
-    """Returns the bearer token, or "" unless there is exactly one Authorization header and it contains one."""
     authorization = _header(scope, b"authorization")
     if len(authorization) != 1:
         return ""
@@ -23,7 +22,6 @@ def bearer_token(scope: Mapping[str, Any]) -> str:
 
 
 def host_refusal(scope: Mapping[str, Any]) -> str | None:
-    """Why the API would refuse a request with the same headers, or None if it would accept their host."""
     host = ",".join(_header(scope, b"host"))
     original_host = ",".join(_header(scope, hosts.HEADER.lower().encode()))
     return None if hosts.is_allowed(host) or hosts.is_allowed(original_host) else hosts.refusal(host)

@@ -17,7 +17,6 @@ def read_structure[T](node: JsonNode, declaration: type[T]) -> T:
 
 
 def read_message[M: Message](node: JsonNode, declaration: type[M]) -> M:
-    """Returns the node as a valid message. Raises InvalidArgument or PayloadTooLarge."""
     message = read_structure(node, declaration)
     if error := error_of(value_faults(message, node.path)):
         raise error

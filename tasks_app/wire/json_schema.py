@@ -17,7 +17,6 @@ def ref(name: str) -> Schema:
 
 
 def declared(*declarations: Any, ref_template: str = "#/components/schemas/{name}") -> dict[str, Schema]:
-    """Returns the schemas of these messages and of those inside them, by class name."""
     _, components = msgspec.json.schema_components(declarations, ref_template=ref_template)
     return {name: _published(schema) for name, schema in components.items()}
 
@@ -52,7 +51,6 @@ def response_object(optional: Sequence[str] = (), /, **properties: Schema) -> Sc
 
 
 def open_object(required: Schema, optional: Schema | None = None) -> Schema:
-    """A message to which its sender may add members."""
     return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
 
 

@@ -82,12 +82,10 @@ class JsonNode:
 
     @property
     def kind(self) -> str:
-        """`object`, `array`, `string`, `number`, `boolean` or `null`."""
         return _KINDS.get(self._text[self._start], "number")
 
     @property
     def raw(self) -> str:
-        """The value exactly as it was sent, without the white space around it."""
         return self._text[self._start : self._end]
 
     @property
@@ -119,12 +117,11 @@ class JsonNode:
         return self._members
 
     def elements(self) -> list[JsonNode]:
-        """The elements of an array node. This creates a node per element, so check `size` first."""
+        """This creates a node per element, so check `size` first."""
         self._require("array")
         return _elements(self._text, self._start, self.path, self._value)
 
     def _require(self, kind: str) -> None:
-        """A mismatch here is a bug in the caller, not an error in the document."""
         if self.kind != kind:
             raise TypeError(f"{self.path or 'the document'} is of kind {self.kind}, not {kind}")
 
@@ -199,7 +196,6 @@ def canonical(node: JsonNode) -> bytes:
 
 
 def canonical_of_plain(value: Any) -> bytes:
-    """Like `canonical`, for a part of a `JsonNode.plain`."""
     return _encode_sorted(value).encode("ascii")
 
 
@@ -258,7 +254,7 @@ def _is_too_deep(encoded: bytes, depth_max: int) -> bool:
 
 
 def _read(text: str, start: int) -> JsonNode:
-    """Parses the root value. An object's member nodes are built in the same pass, because callers will ask for them.
+    """Builds a root object's member nodes in the same pass, because callers will ask for them.
 
     An object with more members than any of Orbit's messages is user data, and is scanned as one value.
     """
@@ -295,7 +291,6 @@ def _value_at(text: str, at: int) -> tuple[Any, int]:
 
 
 def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonNode]]:
-    """Yields the members of the object at `start`. `values` is its parsed value, if it has been scanned before."""
     at = _after_white_space(text, start + 1)
     if text[at : at + 1] == "}":
         return
@@ -320,7 +315,6 @@ def _members(text: str, start: int, path: str, values: dict[str, Any] | None) ->
 
 
 def _key_and_colon(text: str, at: int) -> tuple[str, int]:
-    """The key of the member that begins at `at`, and where its value begins."""
     if text[at : at + 1] != '"':
         raise json.JSONDecodeError("Expecting property name enclosed in double quotes", text, at)
     key, at = _scan_string(text, at + 1, True)
@@ -334,7 +328,7 @@ def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonN
     nodes: list[JsonNode] = []
     at = start
     for index, value in enumerate(values):
-        at = _after_white_space(text, at + 1)  # after the bracket or the comma
+        at = _after_white_space(text, at + 1)
         end = _skip(text, at)[1]
         nodes.append(JsonNode(text, at, end, value, f"{path}[{index}]"))
         at = _after_white_space(text, end)
@@ -389,10 +383,7 @@ def _faulty_path(text: str, start: int) -> str:
 
 
 def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | None:
-    """Returns the offset and path of the first member or element that the scanner refuses, or None.
-
-    It checks no syntax, because the scanner has read the text up to the fault.
-    """
+    """Checks no syntax, because the scanner has read the text up to the fault."""
     opening = text[start]
     if opening not in "[{":
         return None
@@ -402,7 +393,7 @@ def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | N
         if opening == "{":
             key, at = _scan_string(text, at + 1, True)
             inner_path = child_path(path, key)
-            at = _after_white_space(text, _after_white_space(text, at) + 1)  # Skip the colon.
+            at = _after_white_space(text, _after_white_space(text, at) + 1)
         try:
             _, end = _value_at(text, at)
         except _Fault:

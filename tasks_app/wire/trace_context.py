@@ -7,7 +7,6 @@ _TRACEPARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-(
 
 
 def read_traceparent(text: str | None) -> str | None:
-    """The context in the format of version 00; None if it is missing or invalid."""
     match = _TRACEPARENT.fullmatch(text.strip(" \t")) if text else None
     if match is None:
         return None

@@ -35,7 +35,6 @@ from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL ends idle sessions after that"
 
 
-# Matches a SELECT that locks no rows.
 _PLAIN_READ = re.compile(r"\s*\(?\s*SELECT\b(?!.*\bFOR\s+UPDATE\b)", re.IGNORECASE | re.DOTALL)
 
 
@@ -103,12 +102,12 @@ class CursorWrapper(mysql_base.CursorWrapper):
 class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     dialect = MySQLDialect()
     sends_batches = True
-    has_result_sets = True  # Each statement of a batch has its own result.
+    has_result_sets = True
     session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
-    _lock_wait = ROW_LOCK_SECONDS  # the lock timeout that is set in the session
-    _lock_wait_wanted = ROW_LOCK_SECONDS  # the one that the next transaction needs
+    _lock_wait = ROW_LOCK_SECONDS
+    _lock_wait_wanted = ROW_LOCK_SECONDS
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
@@ -141,7 +140,6 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def long_statements(self) -> Iterator[None]:
-        """Raises the driver's timeouts for the connections that are opened inside the block."""
         default = self.settings_dict["OPTIONS"]
         seconds = time_limits.STATEMENT_SECONDS_MAX
         self.settings_dict["OPTIONS"] = {**default, "read_timeout": seconds, "write_timeout": seconds}

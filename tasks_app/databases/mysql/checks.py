@@ -81,7 +81,7 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
             f"the database's character set is {character_set}, which cannot store all Unicode text. Run: "
             f"ALTER DATABASE {quoted(database)} CHARACTER SET utf8mb4"
         )
-    changes: dict[str, list[str]] = {}  # by table, the clauses for the operator to run; nothing is altered here
+    changes: dict[str, list[str]] = {}
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT table_name, column_name, column_type, is_nullable, column_comment FROM information_schema.columns"

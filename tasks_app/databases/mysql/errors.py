@@ -75,4 +75,4 @@ class MySQLErrors(Errors):
         match = _VIOLATED_CONSTRAINT.search(str(error.args[-1]))
         if match is None:
             return None
-        return match[match.lastindex or 0]  # Each alternative of the pattern has one group.
+        return match[match.lastindex or 0]

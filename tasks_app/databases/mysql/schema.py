@@ -33,7 +33,7 @@ class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
     def create_model(self, model: type[Model]) -> None:
         """Also checks the columns, so that another program's table does not pass for an interrupted migration's."""
         super().create_model(model)
-        if self.collect_sql:  # `sqlmigrate` only prints the statements, so no table was created.
+        if self.collect_sql:
             return
         table = model._meta.db_table
         with self.connection.cursor() as cursor:

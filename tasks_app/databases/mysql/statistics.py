@@ -14,7 +14,7 @@ _MYSQL_ANALYZES_WITHOUT_BLOCKING: Final = (8, 0, 24)
 
 
 def refresh(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-    """Implements `Upkeep.refresh_statistics`. Before MySQL 8.0.24, ANALYZE can block queries, so it is not run."""
+    """Before MySQL 8.0.24, ANALYZE can block queries, so it is not run."""
     with server.cursor() as cursor:
         if server.mysql_is_mariadb:
             for table in tables:

@@ -8,7 +8,6 @@ TABLE_OPTIONS = "ENGINE=InnoDB ROW_FORMAT=DYNAMIC"
 
 
 def tables_without_innodb(connection: BaseDatabaseWrapper) -> list[str]:
-    """Returns the names of Orbit's tables that use another storage engine. Other programs' tables are ignored."""
     if connection.vendor != "mysql":
         return []
     own = {*connection.introspection.django_table_names(), MigrationRecorder.Migration._meta.db_table}

@@ -40,7 +40,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
     dialect = SQLiteDialect()
     sends_batches = False  # The driver executes one statement at a time.
     session_attributes = ("_lock_wait", "transaction_mode")
-    _lock_wait = SQLITE_LOCK_SECONDS  # the value currently set on the connection
+    _lock_wait = SQLITE_LOCK_SECONDS
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._lock_wait = SQLITE_LOCK_SECONDS

@@ -14,8 +14,6 @@ _FAILED_CHECK = re.compile(r"CHECK constraint failed: (\w+)")
 
 
 class SQLiteErrors(Errors):
-    """Classifies errors for `run_transaction`. It uses no error codes, and a connection to a file is never lost."""
-
     rolled_back_codes = ()
     writes_refused_codes = ()
 

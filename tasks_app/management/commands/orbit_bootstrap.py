@@ -18,7 +18,7 @@ from tasks_app.states import Action, Policy
 
 ACTOR = audit.command("orbit_bootstrap")
 NAMESPACE_SETTINGS = ("environment", "policy", "default_priority", "resource_limit", "weekly_limit")
-USERNAME_LENGTH_MAX = 150  # of Django's user model
+USERNAME_LENGTH_MAX = 150
 
 
 class Command(ServerCommand):

@@ -51,7 +51,7 @@ class Command(ServerCommand):
             unrepaired = [finding for finding in findings if not finding.is_note and finding not in repaired]
             notes = sum(finding.is_note for finding in findings)
             seconds = time.monotonic() - began
-            if not options["only"]:  # Only a run of all checks is recorded in the audit log.
+            if not options["only"]:
                 checks.record_run(
                     faults=len(unrepaired), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR
                 )

@@ -21,7 +21,6 @@ class Command(ServerCommand):
 
     def handle(self, *args: Any, database_id: str, **options: Any) -> None:
         with arguments.as_command_errors():
-            # `confirm` returns False if the database has another ID.
             if not is_id(database_id) or not CopyGuard().confirm(database_id):
                 raise CommandError(f"ID must be the one that a node logged, not {database_id!r}", returncode=2)
             remaining = f", but {UNFINISHED_RECOVERY}" if is_recovering() else ""  # Servers wait for a recovery too.

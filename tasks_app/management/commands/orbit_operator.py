@@ -74,7 +74,6 @@ def _change(options: dict[str, Any]) -> str:
     if options["verb"] == "no-second-factor":
         had_one = second_factors.disable(user, actor=ACTOR)
         return f"{user.get_username()}: two-factor authentication {'disabled' if had_one else 'was not enabled'}"
-    # The remaining verbs are `tie` and `untie`. `untie` has no applications, and an empty set lifts the restriction.
     names = options.get("application") or []
     application_ids = frozenset(applications.find(name).application_id for name in names)
     rights.restrict_to_applications(user.pk, user.get_username(), application_ids, actor=ACTOR)

@@ -9,7 +9,7 @@ These terms are used throughout the package:
     report        a storage node's message about its downloads, with one *entry* for each
     revision      a number that rises with each report, by which a late one is recognized
     intent        an `OperationIntent`, the authoritative record of a gid; the API calls it an operation
-    row           a `LifecycleTask`, the download as callers see it; it is unrelated to the tasks of `tasks_app`
+    row           a `LifecycleTask`, the download as callers see it
     generation    one life of a gid, from its creation to its deletion, identified by an operation id
     certain       known to have been accepted by the upstream
     evidence      the facts from which an operator *reconciles* an intent, that is, decides its outcome

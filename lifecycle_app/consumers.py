@@ -17,7 +17,7 @@ from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.wire import handshakes
 
 CLOSE_NORMAL = 1000
-_REASON_BYTES_MAX = 123  # WebSocket's limit for the reason in a close frame
+_REASON_BYTES_MAX = 123
 
 
 class WebSocketTransport:
@@ -46,7 +46,7 @@ class _Refused(Exception):
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
-    await receive()  # websocket.connect
+    await receive()
     transport = WebSocketTransport(scope, send)
     try:
         gateway = NodeGateway.current
@@ -81,7 +81,6 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
 
 
 async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
-    """Raises _Refused: 401 without a valid credential, 403 without `nodes:connect` or from a browser."""
     if handshakes.has_foreign_origin(scope):
         raise _Refused(CloseReason.FORBIDDEN, "connections from browsers are not allowed")
     if not (token := handshakes.bearer_token(scope)):

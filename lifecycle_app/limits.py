@@ -78,5 +78,4 @@ assert SUBMIT_DELAY_SECONDS_MAX < OWNER_SILENCE_SECONDS_MAX, (
 
 
 def batches(keys: Sequence[int | str]) -> Iterator[Sequence[int | str]]:
-    """The keys in parts that fit into one statement."""
     return (keys[at : at + ROWS_PER_STATEMENT] for at in range(0, len(keys), ROWS_PER_STATEMENT))

@@ -75,9 +75,9 @@ class LifecycleMaintenance:
         self._order = order
         self._roles = " ".join(sorted(roles))
         self._count_workers = count_workers
-        self._has_name = False  # whether a heartbeat has claimed the node's name for this process yet
-        self._refused: str | None = None  # why a reachable database rejects the heartbeat
-        self._uncommitted_since: float | None = None  # since when heartbeats have been tried without a commit
+        self._has_name = False
+        self._refused: str | None = None
+        self._uncommitted_since: float | None = None
         self._is_beat_failing = False
         # A process without an upstream submits nothing. It keeps recovering for others only if there are intents.
         self._is_used = settings.ORBIT.upstream_url is not None
@@ -89,8 +89,7 @@ class LifecycleMaintenance:
             self._loops.append(Loop("silent nodes", RETIRE_SWEEP_SECONDS, ownership.retire_silent_nodes, load=load))
 
     def recover_first(self) -> None:
-        """Records the first heartbeat and runs the startup recovery. After a failure, the loop retries."""
-        if first_start.holds_work():  # The database has not been migrated yet.
+        if first_start.holds_work():
             self._order.recovery_ended(NOT_MIGRATED)
             return
         self._beat(NodeState.STARTING)
@@ -120,7 +119,6 @@ class LifecycleMaintenance:
         return since is not None and time.monotonic() - since > COMMIT_SECONDS_MAX
 
     def _recover(self) -> None:
-        """Runs one recovery sweep. The first sweep that succeeds completes the startup recovery."""
         try:
             recovery.sweep(self._owner)
             if not self._order.is_recovered:

@@ -21,7 +21,6 @@ class LifecyclePart:
     """
 
     name = "lifecycle"
-    # A server that drains before it stops has nothing to wait for in this part.
     is_drained = True
     attempts_running = 0
 
@@ -46,10 +45,6 @@ class LifecyclePart:
         self._tcp: TcpNodeServer | None = None
 
     async def start(self) -> None:
-        """Runs the startup recovery, then accepts storage nodes and starts the periodic work.
-
-        Raises OSError if the TCP address cannot be bound.
-        """
         set_owner(self.owner)
         self.order.bound()
         readiness.register("lifecycle recovery", self.order.problem)

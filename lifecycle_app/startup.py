@@ -12,8 +12,8 @@ class StartOrderViolation(Exception):
 
 class Step(IntEnum):
     NEW = 0
-    BOUND = 1  # The process is set up, and recovery may run.
-    RECOVERY_TRIED = 2  # Recovery has run once, and may have failed.
+    BOUND = 1
+    RECOVERY_TRIED = 2
     CONNECTING = 3
 
 
@@ -27,7 +27,6 @@ class StartOrder:
         self._advance(Step.NEW, Step.BOUND)
 
     def recovery_ended(self, error: str | None) -> None:
-        """Recovery was run; `error` says why it is not done. Later runs may still succeed."""
         if self._step < Step.RECOVERY_TRIED:
             self._advance(Step.BOUND, Step.RECOVERY_TRIED)
         self._recovery_error = error
@@ -45,7 +44,6 @@ class StartOrder:
         return self.may_connect and self.is_recovered
 
     def problem(self) -> str | None:
-        """Why the process is not ready, for `/readyz`."""
         if self.is_recovered:
             return None
         if self._recovery_error is None:

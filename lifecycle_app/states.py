@@ -1,7 +1,4 @@
-"""States of an intent, their groups, and the table of allowed transitions.
-
-Only `domain/transitions.py` changes an intent's state; nobody else spells a state as a string.
-"""
+"""States of an intent, their groups, and the table of allowed transitions."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -13,7 +10,7 @@ class IntentState(models.TextChoices):
     SUBMITTED = "SUBMITTED", _("Submitted")  # The upstream has accepted it, or an operator has said so.
     UNKNOWN = "UNKNOWN", _("Unknown")  # The outcome was lost. Reconciliation or a late answer resolves it.
     DELETE_PENDING = "DELETE_PENDING", _("Delete pending")  # A storage node or an operator must confirm it.
-    DELETED = "DELETED", _("Deleted")  # Creating the download again begins a new generation.
+    DELETED = "DELETED", _("Deleted")
 
 
 S = IntentState
@@ -31,8 +28,8 @@ TRANSITIONS: dict[IntentState, frozenset[IntentState]] = {
 # removes its generation, so TRANSITIONS has no state for that outcome.
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the process that made the call may still report its outcome
-DELETING = frozenset({S.DELETE_PENDING, S.DELETED})  # carry a delete_operation_id
-HAS_TASK = frozenset(set(S) - {S.DELETED})  # have a row
+DELETING = frozenset({S.DELETE_PENDING, S.DELETED})
+HAS_TASK = frozenset(set(S) - {S.DELETED})
 
 
 class StorageProtocol(models.TextChoices):

@@ -36,8 +36,7 @@ def node_negotiated(name: str, protocol: StorageProtocol) -> None:
 
 
 def node_closed(name: str | None, peer: str, reason: CloseReason | None, detail: str) -> None:
-    """Logs the end of a connection; without a reason, the node itself left."""
-    if name is not None:  # Only a node that was identified has a name, and was counted.
+    if name is not None:
         NODES_CONNECTED.dec()
     label = "LEFT" if reason is None else reason.name
     NODE_CLOSES.labels(reason=label).inc()
@@ -63,7 +62,6 @@ def recovery_failed(error: str) -> None:
 
 
 def loop_failed(name: str, error: Exception) -> None:
-    """Logs an error in a background loop, which then continues. A database outage gets no traceback."""
     if not should_log(name, type(error).__name__):
         return
     if is_database_unavailable(error):

@@ -2,5 +2,5 @@
 
 import threading
 
-DELIVER = threading.Event()  # a row waits for delivery
-NOTIFY = threading.Event()  # a notification waits for sending
+DELIVER = threading.Event()
+NOTIFY = threading.Event()

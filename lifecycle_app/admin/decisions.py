@@ -74,7 +74,6 @@ def _action(
         run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         applies_to=lambda intent: decision in DECISIONS[IntentState(intent.state)],
-        # The action is refused if this text has changed since the operator opened the form.
         seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
         is_seen_readable=True,
         is_dangerous=is_dangerous,

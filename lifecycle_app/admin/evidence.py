@@ -23,7 +23,7 @@ _KINDS: dict[str, StrOrPromise] = {
     Kind.REPORT: _("Storage node report"),
     Kind.NODE_ERROR: _("Storage node error"),
 }
-# In display order. Facts that are not listed here follow, labeled with their keys.
+# Facts that are not listed here come last, labeled with their keys.
 _FACTS: dict[str, StrOrPromise] = {
     "request": _("Request"),
     "result": _("Outcome"),
@@ -40,7 +40,7 @@ _FACTS: dict[str, StrOrPromise] = {
     "owner": _("Orbit node"),
     "recovered_by": _("Recovered by"),
 }
-_PAYLOAD_FACTS = ("answer", "error")  # the text that the upstream or a storage node sent
+_PAYLOAD_FACTS = ("answer", "error")
 _VALUES: dict[tuple[str, object], StrOrPromise] = {
     ("found", True): _("Yes"),
     ("found", False): _("No"),

@@ -74,8 +74,6 @@ class WaitingFilter(admin.SimpleListFilter):
 
 
 class NodeFilter(admin.SimpleListFilter):
-    """A storage node's unfinished operations. The node's page links here so that they can be reassigned."""
-
     title = _("storage node (unfinished operations)")
     parameter_name = "node"
 

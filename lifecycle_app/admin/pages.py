@@ -61,7 +61,6 @@ class OfflineFilter(filters.OnlyFilter):
 
 
 def _nodes_with(credential_id: str) -> list[str]:
-    """Returns the names of the storage nodes that revoking this credential would disconnect."""
     connected_nodes = models.StorageNode.objects.filter(credential_id=credential_id, connection_id__isnull=False)
     return list(connected_nodes.order_by("name").values_list("name", flat=True))
 

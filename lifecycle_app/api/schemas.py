@@ -81,7 +81,6 @@ class OperationReconcileRequest(Message):
     reason: Reason
 
 
-# The first argument of `response_object` lists the optional members.
 COMPONENTS: Final[Mapping[str, Schema]] = {
     # `state` is Orbit's record of the submission, and `status` is what users see.
     "Operation": response_object(

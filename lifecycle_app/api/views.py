@@ -99,7 +99,7 @@ class Operations(_OperationChange):
             _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         namespace_id = self.principal.namespace_id
         return self.respond_with_page(
-            ["operations", namespace_id, states, requester],  # A cursor is valid only for these values.
+            ["operations", namespace_id, states, requester],
             lambda limit, behind: operations.page(namespace_id, states, requester, limit=limit, behind=behind),
             lambda intent: _document(intent, with_evidence=False),
         )
@@ -214,10 +214,7 @@ class OperationFavorite(Endpoint):
 
 
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
-    """Builds an operation's document, without the members that have no value.
-
-    A tombstone has no row, and the unsaved intent of an imported download has an empty operation id.
-    """
+    """A tombstone has no row, and the unsaved intent of an imported download has an empty operation id."""
     row = intent.task
     members = {
         "gid": intent.gid,

@@ -8,7 +8,7 @@ The process can die at any moment, so each step is committed before the next beg
     upstream.submit   This call must not be repeated.
     transaction 3     The intent becomes SUBMITTED or UNKNOWN, or is released.
 
-If the process does not get as far as transaction 3, `recovery.py` releases the intent or makes it UNKNOWN.
+If the process does not get as far as transaction 3, the recovery releases the intent or makes it UNKNOWN.
 """
 
 import time
@@ -43,8 +43,6 @@ _RESOLVED_OTHERWISE = "the operation was resolved by another request or process 
 
 @dataclass(frozen=True)
 class Generation:
-    """One request to download a gid, which this process reserves and submits once. The caller validates the values."""
-
     namespace_id: str
     gid: int
     name: str
@@ -56,11 +54,8 @@ class Generation:
     def create(self, upstream: Upstream | None) -> IntentState:
         """Submits the gid to the upstream once, and returns the resulting state: SUBMITTED or UNKNOWN.
 
-        Raises AlreadyExists if the gid is in any state but DELETED (given in `details`), and QuotaExceeded at the
-        weekly limit. Raises UpstreamFailed, and releases the reservation, if prepare fails or the upstream rejects the
-        submission. Raises Unavailable, with nothing submitted, if there is no upstream, too many calls are in progress
-        or the database is unreachable. Raises FailedPrecondition if an operator resolved the intent differently during
-        the call.
+        After UpstreamFailed or Unavailable, nothing was submitted. FailedPrecondition means that an operator resolved
+        the intent differently during the call.
         """
         if upstream is None:
             raise Unavailable("no upstream is configured")
@@ -90,8 +85,6 @@ class Generation:
         intent = OperationIntent(gid=self.gid, operation_id=self.operation_id, state=IntentState.UNKNOWN, task=row)
         intent.created_at = intent.updated_at = now
         return intent
-
-    # -- Transaction 1
 
     def _reserve(self) -> None:
         while True:
@@ -142,8 +135,6 @@ class Generation:
             raise _already_exists(state=IntentState.SUBMITTED.value)
         return existing
 
-    # -- Transaction 2 and the call
-
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
         """Prepares the submission, commits SUBMITTING, and submits.
 
@@ -187,10 +178,7 @@ class Generation:
             logger.warning("a reservation could not be released", extra={"operation_id": self.operation_id})
         crash_points.point("lifecycle.create.released")
 
-    # -- Transaction 3
-
     def _record_outcome(self, outcome: SubmitOutcome | None) -> IntentState:
-        """Returns SUBMITTED or UNKNOWN. Raises UpstreamFailed for a refusal, and Unavailable if no call was made."""
         if outcome is None:
             self._release(*CALL_MAY_BE_OPEN)
             raise Unavailable("the node stalled before it could submit; nothing was submitted")
@@ -270,12 +258,9 @@ class Generation:
         return state
 
     def _audit_late_answer(self, tx: Tx, outcome: SubmitOutcome) -> None:
-        """Audits an upstream response that contradicts an earlier decision, so that operators can see it."""
         data = {"operation_id": self.operation_id, "result": outcome.result.value, "answer": outcome.evidence}
         action = "operation.late_answer"
         audit.write(tx, self.actor, action, OBJECT_TYPE, str(self.gid), namespace_id=self.namespace_id, data=data)
-
-    # -- Shared by the transactions
 
     def _commit_state(self, state: IntentState, run: Callable[[Tx], bool]) -> bool:
         def retry_unless_committed() -> bool:

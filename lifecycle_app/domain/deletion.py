@@ -1,6 +1,6 @@
 """Requests the deletion of a download's files, and retries a deletion that has failed.
 
-The row stays until the storage node confirms the deletion (`reporting.py`), or an operator does (`reconciliation.py`).
+The row stays until the storage node or an operator confirms the deletion.
 """
 
 from lifecycle_app.domain import transitions
@@ -21,9 +21,7 @@ from tasks_app.errors import FailedPrecondition, NotFound
 def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
     """Marks the intent as DELETE_PENDING. The delete command is sent to the storage node after the commit.
 
-    A repeated request keeps the same delete id, and makes the node try again if it has reported a failure. Raises
-    NotFound for an unknown or deleted gid, and FailedPrecondition if the gid is being submitted or is UNKNOWN, or if
-    it is unclear which storage node has it.
+    A repeated request keeps the same delete id, and makes the node try again if it has reported a failure.
     """
 
     def run(tx: Tx) -> None:
@@ -34,7 +32,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         if intent is None:
             # There was no intent to lock, so another transaction may have added one while this one waited for the row.
             intent = transitions.lock_intent(namespace_id, gid)
-        if intent is None:  # The download was imported.
+        if intent is None:
             _require_known_holder(task)
             intent = transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:
@@ -63,20 +61,14 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
 
 
 def _require_known_holder(task: LifecycleTask) -> None:
-    """Raises FailedPrecondition if any of several storage nodes may have the files of an imported download.
-
-    A node without the files would confirm the deletion, and they would stay on another.
-    """
+    """A node without the files of an imported download would confirm the deletion, and they would stay on another."""
     if task.storage_node_id is None and StorageNode.objects.filter(namespace_id=task.namespace_id).count() > 1:
         reason = "no storage node has reported it yet"
         raise FailedPrecondition.about("gid", reason, f"the imported download cannot be deleted: {reason}")
 
 
 def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operation_id: str, reason: str) -> None:
-    """Repeats the failed deletion of the generation that the operator saw. It never starts a deletion.
-
-    Raises PermissionDenied, NotFound (another tenant's), FailedPrecondition (that generation has no failed deletion).
-    """
+    """Repeats the failed deletion of the generation that the operator saw. It never starts a deletion."""
     operator.require(Right.RECONCILE)
     require_own_namespace(operator, namespace_id, ABSENT)
 

@@ -43,7 +43,7 @@ def _waiting_in(namespace_ids: Collection[str]) -> QuerySet[LifecycleTask]:
 
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
-    load: dict[str, int] | None = None  # the number of unfinished rows, by the id of each connected storage node
+    load: dict[str, int] | None = None
     for gid in gids:
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state not in COMMANDS:
@@ -61,7 +61,6 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
 
 
 def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
-    """Counts the unfinished rows of each connected storage node, including nodes that still negotiate a protocol."""
     nodes = with_connected(tx, StorageNode.objects.filter(namespace_id=namespace_id)).filter(is_connected=True)
     load = dict.fromkeys(nodes.values_list("pk", flat=True), 0)
     # COMPLETE sorts before every other status, so `>` means "not COMPLETE". Unlike `<>`, it reads only an index range.

@@ -14,7 +14,6 @@ _FOUND_MAX = 100
 
 
 def broken_rules() -> dict[str, list[str]]:
-    """Returns the violated rules, each with up to 100 gids or requesters that violate it."""
     found = {rule: [str(name) for (name,) in query[:_FOUND_MAX]] for rule, query in rules().items()}
     return {rule: names for rule, names in found.items() if names}
 

@@ -47,8 +47,8 @@ def ensure_week(namespace_id: str, requester: str) -> None:
 def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
     """Raises QuotaExceeded if this week's sum, plus 1 per open reservation, reaches the namespace's limit.
 
-    The caller has already inserted its own reservation, which is subtracted. Locking the week's row serialises a
-    requester's concurrent creates, so the limit is exact. Raises WeekRowMissing if that row does not exist.
+    The caller's own reservation is subtracted. Locking the week's row serialises a requester's concurrent creates, so
+    the limit is exact. Raises WeekRowMissing if that row does not exist.
     """
     limit = Namespace.objects.values_list("weekly_limit", flat=True).get(pk=namespace_id)
     if limit is None:
@@ -82,4 +82,4 @@ def iso_week(at_us: int) -> str:
 def ms_to_next_week(at_us: int) -> int:
     moment = to_datetime(at_us)
     monday = (moment + timedelta(days=7 - moment.weekday())).replace(hour=0, minute=0, second=0, microsecond=0)
-    return -((moment - monday) // timedelta(milliseconds=1))  # The negation rounds up.
+    return -((moment - monday) // timedelta(milliseconds=1))

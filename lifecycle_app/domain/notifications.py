@@ -59,10 +59,8 @@ def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]], *, unchanged_gid
 
 
 def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
-    """Reads these gids' notifications. Returns their (operation id, status) pairs, and each gid's newest id."""
     announced: set[tuple[str, str]] = set()
     newest_ids: dict[int, str] = {}
-    # The intents are locked, so no other transaction adds notifications for them.
     for batch in limits.batches(sorted({intent.gid for intent in intents})):
         rows = of_gids(intents[0].namespace_id, batch)
         for notification_id, gid, operation_id, status in rows.values_list("pk", "gid", "operation_id", "status"):
@@ -72,9 +70,8 @@ def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], 
 
 
 def _id_after(previous: str | None, now_us: int) -> str:
-    """Returns a new id that sorts after `previous`.
-
-    An id made from `now_us` alone may not, because the time may have been read before the wait for the intent's lock.
+    """An id made from `now_us` may not sort after `previous`, because the clock was read before the wait for the
+    lock.
     """
     new_id = ids.new_id(now_us)
     if previous is None or new_id > previous:
@@ -133,7 +130,6 @@ def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
 
 
 def document(notification: Notification) -> dict[str, object]:
-    """Returns what the webhook and subscribers receive."""
     return {
         "id": notification.notification_id,
         "namespace_id": notification.namespace_id,

@@ -24,7 +24,6 @@ _NEWEST_FIRST = OperationIntent.objects.select_related("task__storage_node").ord
 
 
 def get(namespace_id: str, gid: int) -> OperationIntent:
-    """Returns one operation, even if it is deleted. Raises NotFound."""
     if intent := OperationIntent.objects.of(namespace_id, gid).select_related("task__storage_node").first():
         return intent
     if task := LifecycleTask.objects.of(namespace_id, gid).select_related("storage_node").first():
@@ -35,10 +34,7 @@ def get(namespace_id: str, gid: int) -> OperationIntent:
 def page(
     namespace_id: str, states: Collection[str], requester: str | None, *, limit: int, behind: str | None
 ) -> tuple[list[OperationIntent], str | None]:
-    """Returns up to `limit` operations, and the cursor of the next page if there is one.
-
-    `behind` is the previous page's cursor. Intents come first, newest first, and imported downloads follow.
-    """
+    """Intents come first, newest first, and imported downloads follow. `behind` is the previous page's cursor."""
     intents: QuerySet[OperationIntent] = _NEWEST_FIRST
     imported = _imported_downloads(namespace_id, requester)
     if states:
@@ -49,7 +45,7 @@ def page(
     elif behind is not None:
         intents = intents.filter(operation_id__lt=behind)
 
-    fetch_count = limit + 1  # The extra operation shows whether there is another page.
+    fetch_count = limit + 1
     if requester is None:
         intents = intents.filter(namespace_id=namespace_id)
     else:
@@ -119,15 +115,12 @@ def _search_all_downloads(
     intents: QuerySet[OperationIntent], downloads: QuerySet[LifecycleTask], count: int
 ) -> QuerySet[OperationIntent]:
     intent_of_download = using_index(intents.filter(gid=OuterRef("gid")).order_by(), "intent_gid_unique")
-    # The id is NULL for a download whose intent is not among `intents`.
     operation_ids = downloads.values_list(Subquery(intent_of_download.values("operation_id")), flat=True)
     newest_ids = heapq.nlargest(count, filter(None, operation_ids))
     return _NEWEST_FIRST.filter(operation_id__in=newest_ids)
 
 
 def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite, bool]:
-    """Returns the favourite and whether it was created. Raises NotFound for an unknown or deleted gid."""
-
     def run(tx: Tx) -> tuple[Favorite, bool]:
         # Hold the intent's lock, so that no favourite is added after a deletion has cleared them.
         transitions.lock_intent(namespace_id, gid)

@@ -57,7 +57,6 @@ def beat(
         now = RawSQL(tx.now_sql, ())  # noqa: S611 - the dialect's clock
         if rows.filter(incarnation=owner.incarnation).update(heartbeat_at=now, **columns):
             return True
-        # No row has this process's incarnation: this is its first heartbeat, or another process has taken the name.
         columns["heartbeat_at"] = tx.now_us
         node = rows.select_for_update().first()
         if node is None or node.incarnation != owner.incarnation:

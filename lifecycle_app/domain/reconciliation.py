@@ -55,23 +55,14 @@ class Verdict:
 
 
 def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Upstream | None) -> LookupResult | None:
-    """Applies a decision that was made in the admin site.
-
-    This function checks the permission, in case a page does not. It checks the tenant before the intent is read, so
-    that an error reveals nothing about another tenant's intent.
-    """
+    """Checks the tenant before it reads the intent, so that an error reveals nothing about another tenant's."""
     operator.require(Right.RECONCILE)
     require_own_namespace(operator, verdict.namespace_id, ABSENT)
     return reconcile(verdict, upstream=upstream, actor=operator.actor)
 
 
 def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> LookupResult | None:
-    """Applies a decision. For LOOKUP, returns the upstream's answer.
-
-    Raises InvalidArgument without a reason, NotFound, RevisionConflict if the operation has changed since it was read,
-    and FailedPrecondition if the state does not allow the decision or no node can take over the row. LOOKUP can also
-    raise UpstreamFailed and Unavailable.
-    """
+    """Applies a decision. For LOOKUP, returns the upstream's answer."""
     if not verdict.reason.strip():
         raise InvalidArgument.field("reason", "must not be empty")
     if len(verdict.reason) > REASON_LENGTH_MAX:
@@ -140,7 +131,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
 
 def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookupResult:
     """Queries the upstream outside any transaction, then stores the answer if the intent has not changed."""
-    run_transaction(lambda tx: _locked_as_seen(verdict))  # only to raise before the upstream is asked
+    run_transaction(lambda tx: _locked_as_seen(verdict))
     if upstream is None:
         raise Unavailable("no upstream is configured")
     looked_up = upstream.lookup(verdict.gid)

@@ -55,10 +55,9 @@ def _has_open_intents() -> bool:
 
 
 def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
-    """Whether the intent's owner was superseded, has had no heartbeat for 30 s, or is this process and abandoned it.
+    """The `Node` row, rather than `owner`, says which process has a name now.
 
-    The `Node` row, rather than `owner`, says which process has a name now. Otherwise a superseded process that still
-    runs would take the intents of its successor for orphans.
+    Otherwise a superseded process that still runs would take the intents of its successor for orphans.
     """
     node = Node.objects.filter(node_id=intent.owner_node_id).first()
     if node is None or node.incarnation != intent.owner_incarnation:
@@ -71,8 +70,6 @@ def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
 
 
 def _recover(seen: OperationIntent, owner: Owner) -> str | None:
-    """Recovers one intent. Returns "released" or "unknown", or None if it no longer needs recovery."""
-
     def run(tx: Tx) -> str | None:
         intent = transitions.lock_generation(seen.namespace_id, seen.gid, seen.operation_id, _OPEN)
         if intent is None:
@@ -84,7 +81,6 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
         else:
             transitions.mark_unknown(tx, intent, evidence.Kind.RECOVERED, facts, context)
         crash_points.point("lifecycle.recovery.before_commit")
-        # `mark_unknown` has also changed the state of the object.
         return "unknown" if intent.state == IntentState.UNKNOWN else "released"
 
     result = run_transaction(run)

@@ -1,7 +1,6 @@
 """Applies a storage node's report in one transaction, which is committed before the report is acknowledged.
 
 The node resends a report until it is acknowledged, so each leaves a *receipt* by which a repeat is recognized.
-`reports.decide` gives the effect of each entry.
 """
 
 from functools import partial
@@ -77,7 +76,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
         elif decision is DeleteAnswer.CONFIRMED:
             context = AuditContext(SYSTEM, "operation.deleted", data={"storage_node": node.name})
             transitions.mark_deleted(tx, intent, context)
-        else:  # DeleteAnswer.FAILED
+        else:
             facts = {"storage_node": node.name, "error": entry.error}
             transitions.add_evidence(tx, intent, evidence.Kind.NODE_ERROR, facts)
             transitions.set_status(tx, intent, tasks[entry.gid], DisplayStatus.DELETE_FAILED, delivery=Delivery.SETTLED)
@@ -95,7 +94,6 @@ def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, Opera
 
 
 def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
-    """Returns the operation ids that are reported for imported downloads, but that another intent already has."""
     reported_ids = []
     for entry in report.tasks:
         if entry.operation_id and entry.gid not in intents and ids.is_id(entry.operation_id):

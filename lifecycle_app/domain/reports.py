@@ -19,14 +19,14 @@ class IgnoredBecause(Enum):
 
     UNKNOWN_GID = auto()
     TOMBSTONE = auto()
-    DELETE_PENDING = auto()  # A deletion is pending, and the entry does not answer it.
+    DELETE_PENDING = auto()
     OTHER_STORAGE_NODE = auto()
     OTHER_GENERATION = auto()
     NO_OPERATION_ID = auto()  # The entry has none, and the intent is not marked as legacy.
     NOT_CERTAIN = auto()
     OLD_REVISION = auto()
     NOT_DELETING = auto()  # The entry confirms a deletion that nobody requested.
-    NOTHING_SAID = auto()  # The entry has neither a status nor a progress.
+    NOTHING_SAID = auto()
 
 
 class DeleteAnswer(Enum):
@@ -35,8 +35,6 @@ class DeleteAnswer(Enum):
 
 
 class Move(NamedTuple):
-    """The decision to apply a report of progress, with the values to store. A row without an intent gets one."""
-
     status: DisplayStatus
     progress: int
     last_revision: int

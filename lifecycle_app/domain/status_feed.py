@@ -28,7 +28,6 @@ from tasks_app.models import Event, EventHead
 def read_feed(
     principal: Principal, *, after: int, limit: int, since: int = 0, with_events: bool = True
 ) -> tuple[Sequence[Event | Notification], int]:
-    """Returns up to `limit` task events and notifications after position `after`, and the position to continue at."""
     namespace_id = principal.namespace_id
     if has_unsequenced(namespace_id, since):
         run_transaction(partial(_sequence, namespace_id, since, limit))
@@ -42,12 +41,11 @@ def read_feed(
     entries: list[Event | Notification] = [*events, *changes[:limit]]
     entries.sort(key=attrgetter("position"))
     if len(entries) >= limit:
-        end = entries[limit - 1].position or end  # Every entry here has a position; `or` only narrows the type.
+        end = entries[limit - 1].position or end
     return entries[:limit], end
 
 
 def start_now(namespace_id: str) -> Place:
-    """Returns the position and `since` with which a reader gets every entry that commits from now on."""
     # No transaction can still commit an entry from before this time.
     since = event_feed.committed_until()
     # Sequence what has already committed, so that it comes before the returned position.
@@ -62,13 +60,11 @@ def start_now(namespace_id: str) -> Place:
 
 
 def start_at(namespace_id: str, at_us: int) -> Place:
-    """Returns a place from which a reader gets the entries from that time on, and all that commit from now on."""
     before_events = event_feed.rewound(start_now(namespace_id), Event.objects.all(), namespace_id, at_us)
     return event_feed.rewound(before_events, Notification.objects.all(), namespace_id, at_us)
 
 
 def has_unsequenced(namespace_id: str, since: int = 0) -> bool:
-    """Whether a committed notification from `since` on has no position yet. Takes no lock."""
     return _unsequenced(namespace_id, since).exists()
 
 

@@ -37,12 +37,10 @@ class Connected:
     credential_id: str
 
     def row(self) -> QuerySet[StorageNode]:
-        """The node's row, as long as this is its current connection."""
         return StorageNode.objects.filter(pk=self.storage_node_id, connection_id=self.connection_id)
 
 
 def authenticate_node(token: str) -> Principal:
-    """Returns the token's principal. Raises Unauthenticated, or PermissionDenied without `nodes:connect`."""
     principal = authenticate(token)
     principal.require(Action.NODES_CONNECT)
     return principal
@@ -53,8 +51,6 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
 
     `principal` has authenticated the connection. `token` is from the node's identity frame and may be empty. If it is
     not, it must belong to the same namespace, and its credential is the one that is recorded.
-
-    Raises Unauthenticated, PermissionDenied, and FailedPrecondition for a new name at the limit of storage nodes.
     """
     namespace_id = principal.namespace_id
     if token:
@@ -100,12 +96,10 @@ def _check_node_limit(namespace_id: str, name: str) -> None:
 
 
 def negotiated(connected: Connected, protocol: StorageProtocol) -> bool:
-    """Records the connection's protocol. False when the connection has been replaced meanwhile."""
     return run_transaction(lambda tx: connected.row().update(protocol=protocol, last_seen_at=tx.now_us) == 1)
 
 
 def disconnected(connected: Connected) -> None:
-    """Records the connection's end. Nothing happens when a newer one has taken its place."""
     run_transaction(
         lambda tx: connected.row().update(connection_id=None, disconnected_at=tx.now_us, last_seen_at=tx.now_us)
     )
@@ -160,7 +154,6 @@ def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Returns those storage nodes in `rows` that have been disconnected for a minute and have incomplete downloads."""
     with reading() as tx:
         # `disconnected_at` is NULL if the server died without recording the end of the connection.
         not_recently_disconnected = Q(disconnected_at__isnull=True) | Q(

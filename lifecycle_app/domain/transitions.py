@@ -31,7 +31,7 @@ DATABASE_ERRORS = (Error, CommitOutcomeUnknown)
 
 
 class IllegalMove(Exception):
-    """A transition that the state table does not allow. This is a bug in the caller, never a bad request."""
+    """A transition that the state table does not allow. This is a bug in the caller."""
 
 
 class StaleGuard(Exception):
@@ -47,7 +47,7 @@ class AuditContext:
 
 
 def lock_intent(namespace_id: str, gid: int) -> OperationIntent | None:
-    """Locks and returns the intent of a gid. Take this lock before any other."""
+    """Take this lock before any other."""
     return OperationIntent.objects.of(namespace_id, gid).select_for_update().first()
 
 
@@ -59,7 +59,6 @@ def lock_generation(
 
 
 def lock_task(intent: OperationIntent) -> LifecycleTask:
-    """The row of an intent that is not DELETED, locked after the intent."""
     return LifecycleTask.objects.select_for_update().get(pk=intent.task_id)
 
 
@@ -175,7 +174,6 @@ def update(tx: Tx, intent: OperationIntent, **columns: Any) -> None:
 
 
 def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, **columns: Any) -> None:
-    """Sets the row's display status, with a notification if that changes it; `columns` change with it."""
     is_new = task.status != status
     if columns.get("delivery") is Delivery.WAITING:
         columns |= {"sent_connection_id": None, "sent_at": None}
@@ -206,7 +204,7 @@ class ReportedRows:
     """
 
     def __init__(self) -> None:
-        self._rows: dict[int, _ReportedRow] = {}  # by gid
+        self._rows: dict[int, _ReportedRow] = {}
         self._notifications: list[tuple[OperationIntent, str]] = []
 
     def move(
@@ -265,7 +263,6 @@ def _remove_task(intent: OperationIntent) -> None:
 
 
 def _as_read(intent: OperationIntent) -> QuerySet[OperationIntent]:
-    """Returns a query that matches the intent only while its generation and state are those that were read."""
     return OperationIntent.objects.filter(pk=intent.pk, operation_id=intent.operation_id, state=intent.state)
 
 

@@ -70,21 +70,17 @@ class NodeConnection:
         self._inbox: asyncio.Queue[bytes | None] = asyncio.Queue(_INBOX_MAX)
         self._loop = asyncio.get_running_loop()
         self._sending = asyncio.Lock()
-        self.has_unsent_commands = False  # While this is true, the gateway delivers no further commands.
-        self._close_event: Closed | None = None  # why this side ended the connection; None if it has not
-        self._has_run_ended = False  # After `run`, nothing reads the inbox.
-        self.is_closing = False  # `close` was called, so the gateway no longer counts it for its namespace.
+        self.has_unsent_commands = False
+        self._close_event: Closed | None = None
+        self._has_run_ended = False
+        self.is_closing = False
         self._tasks: set[asyncio.Task[None]] = set()
-        self.connected: Connected | None = None  # the node's identity, once it is authenticated and recorded
-
-    # -- From the transport
+        self.connected: Connected | None = None
 
     async def feed(self, data: bytes | None) -> None:
         """Queues received bytes; None means a disconnect. Waits while the queue of an open connection is full."""
         if not self._has_run_ended:
             await self._inbox.put(data)
-
-    # -- From other threads
 
     @property
     def protocol(self) -> StorageProtocol | None:
@@ -107,8 +103,6 @@ class NodeConnection:
 
         with contextlib.suppress(RuntimeError):  # the loop is closed: the connection went with it
             self._loop.call_soon_threadsafe(begin)
-
-    # -- The connection's own task
 
     async def run(self) -> None:
         try:
@@ -148,11 +142,11 @@ class NodeConnection:
         match event:
             case Identity():
                 return await self._identify(event)
-            case StorageProtocol() if self.connected:  # the protocol version that the session has negotiated
+            case StorageProtocol() if self.connected:
                 return await self._negotiated(self.connected, event)
             case TaskReport() if self.connected:
                 await self._reported(self.connected, event)
-            case FrameType():  # the type of a frame that the session ignored
+            case FrameType():
                 telemetry.legacy_message_ignored(self._name, int(event))
             case Closed():
                 self._close_event = event
@@ -210,7 +204,7 @@ class NodeConnection:
                 await self._end(*_NOT_READING)
         self.has_unsent_commands = False
         if len(commands) >= DELIVERY_BATCH:
-            wakeups.DELIVER.set()  # there may be more
+            wakeups.DELIVER.set()
 
     async def _end(self, reason: CloseReason, detail: str) -> None:
         if self._session.close(reason, detail):  # It returns no event if the session was closed already.
@@ -244,7 +238,6 @@ class NodeConnection:
                 telemetry.loop_failed("disconnect", error)
 
     async def _run(self, work: Callable[[], T]) -> T:
-        """Runs `work` in the gateway's thread pool. After authentication, it uses the tenant application's share."""
         return await self._gateway.pool.run(work, key=self._application_id)
 
     @property

@@ -22,7 +22,7 @@ from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
 
-CHECK_SECONDS = 1.0  # between checks for replaced connections and invalid credentials
+CHECK_SECONDS = 1.0
 POOL_THREADS = 4
 TOO_MANY = "too many connections"
 
@@ -46,9 +46,9 @@ class NodeGateway:
         )
         self.connections_max = min(limits.NODE_CONNECTIONS_MAX, connections_max)
         self._lock = threading.Lock()
-        self._open: dict[NodeConnection, None] = {}  # identified or not, oldest first
-        self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
-        self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
+        self._open: dict[NodeConnection, None] = {}  # oldest first
+        self._identified: dict[str, tuple[Connected, NodeConnection]] = {}
+        self._buffered: dict[NodeConnection, int] = {}
         self._held_bytes = 0
         # The first connection sets this. Until then, the delivery thread has nothing to send or to clean up.
         self._delivery_needed = threading.Event()
@@ -67,8 +67,6 @@ class NodeGateway:
         wakeups.DELIVER.set()
         for connection in self.identified().values():
             connection.close(CloseReason.RESTART, "the node is restarting")
-
-    # -- Connections
 
     def admit(self, connection: NodeConnection) -> bool:
         """Whether another connection may be opened. If so, the caller must call `ended` later.
@@ -108,10 +106,7 @@ class NodeGateway:
         return groups
 
     def _would_be_largest(self, namespace_id: str | None) -> bool:
-        """Whether this namespace, with one more connection, would have at least as many as any other.
-
-        It is False for None: the namespace of a TCP connection is not known until its node authenticates.
-        """
+        """Returns False for None, because a TCP connection's namespace is not known until its node authenticates."""
         groups = self._by_namespace()
         return namespace_id is not None and len(groups[namespace_id]) + 1 >= max(map(len, groups.values()))
 
@@ -163,8 +158,6 @@ class NodeGateway:
         with self._lock:
             return dict(self._identified.values())
 
-    # -- Delivery
-
     def _deliver_until_stopped(self) -> None:
         self._delivery_needed.wait()
         checked_at = 0.0
@@ -200,7 +193,7 @@ class NodeGateway:
         for connected in delivery.with_work(ready):
             protocol = ready[connected].protocol
             if protocol is None:
-                continue  # The connection has closed meanwhile.
+                continue
             commands = delivery.take_commands(connected, protocol)
             if commands:
                 ready[connected].deliver(commands)

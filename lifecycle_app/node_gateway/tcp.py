@@ -53,10 +53,7 @@ class TcpNodeServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, host: str, port: int, *, is_shared: bool = False) -> tuple[str, int]:
-        """Starts listening and returns the address. With `is_shared`, other processes listen on it too.
-
-        Raises OSError if the address cannot be bound, and StartOrderViolation if the gateway has not been opened.
-        """
+        """Starts listening and returns the address. With `is_shared`, other processes listen on it too."""
         if not self._gateway.order.may_connect:
             raise StartOrderViolation("storage nodes cannot connect until recovery is complete")
         self._server = await asyncio.start_server(
@@ -91,7 +88,7 @@ class TcpNodeServer:
 
 async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, connection: NodeConnection) -> None:
     async def read() -> None:
-        with contextlib.suppress(OSError):  # treat a connection reset as EOF
+        with contextlib.suppress(OSError):
             while data := await reader.read(READ_BYTES):
                 await connection.feed(data)
         await connection.feed(None)
@@ -104,7 +101,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
         with contextlib.suppress(asyncio.CancelledError):
             await reading
         writer.close()
-        with contextlib.suppress(OSError):  # TimeoutError is one
+        with contextlib.suppress(OSError):
             async with asyncio.timeout(1):
                 await writer.wait_closed()
 

@@ -52,14 +52,12 @@ LENGTHS_MAX: Mapping[FrameType, int] = dict.fromkeys(FrameType, FRAME_BYTES_MAX)
 
 
 def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
-    """Returns the body with its header. Raises ValueError over the limit, which Orbit's own messages never reach."""
     if len(body) > FRAME_BYTES_MAX:
         raise ValueError(f"a frame of type {int(frame_type)} is limited to {FRAME_BYTES_MAX} bytes; got {len(body)}")
     return _HEADER.pack(frame_type, len(body)) + body
 
 
 def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType, int]) -> tuple[FrameType, int]:
-    """Returns the type and the body's length of the frame at the offset `at`. Raises FrameRefused."""
     code, length = _HEADER.unpack_from(data, at)
     if code > max(FrameType):
         raise FrameRefused(f"frame type {code} is unknown")
@@ -75,7 +73,7 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
 class FrameDecoder:
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._at = 0  # where the next frame begins
+        self._at = 0
 
     @property
     def buffered(self) -> int:
@@ -103,7 +101,6 @@ class FrameDecoder:
 
 
 def check_whole(message: bytes) -> None:
-    """Raises FrameRefused unless a WebSocket message consists of one or more whole frames."""
     at = 0
     while at < len(message):
         if len(message) - at < FRAME_HEADER_BYTES:

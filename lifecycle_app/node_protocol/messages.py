@@ -88,7 +88,6 @@ def _frame(frame_type: FrameType, **members: Any) -> bytes:
 
 
 def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
-    """Parses a node's frame of a type in `_PARSERS`. A hello becomes the negotiated protocol. Raises FrameRefused."""
     try:
         document = _document(frame.body)
         if document.kind != "object":
@@ -120,10 +119,7 @@ class _Invalid(Exception):
 
 
 class _Members:
-    """The members of a JSON object, read by type. The methods raise _Invalid if a member is missing or wrong.
-
-    `known` lists the names that the message defines, only so that other spellings of them can be rejected.
-    """
+    """`known` lists the names that the message defines, only so that other spellings of them can be rejected."""
 
     def __init__(self, node: JsonNode, *known: str) -> None:
         self._members = node.members()

@@ -1,6 +1,6 @@
 """The published description of the node protocol v2 (AsyncAPI 3.1 with JSON Schema 2020-12).
 
-It is built from the limits and enums of the codec, `messages.py`. The protocol calls the server the *site*.
+The protocol calls the server the *site*.
 """
 
 from typing import Final
@@ -18,7 +18,6 @@ CHANNEL_ADDRESS: Final = "/v1/nodes/connect"
 _STATUSES: Final = ", ".join(f"{status.value} {TEXTS[DISPLAY_STATUSES[status]]['en']}" for status in NodeStatus)
 
 
-# The name of each message and of its schema -> its frame type and summary.
 _Messages = dict[str, tuple[FrameType, str]]
 
 FROM_NODE: Final[_Messages] = {
@@ -68,7 +67,6 @@ FROM_SITE: Final[_Messages] = {
 
 
 def node_asyncapi() -> Schema:
-    """The AsyncAPI document, seen from the site: it receives what is in `node` and sends what is in `site`."""
     # The acknowledgement gets no operation of its own, because `_receive` describes it as the reply to a report.
     unsolicited = [name for name in FROM_SITE if name != "report_ack"]
     report_id = asyncapi.correlation_id(

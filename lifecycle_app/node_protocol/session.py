@@ -19,11 +19,11 @@ from lifecycle_app.states import AckResult, StorageProtocol
 
 
 class SessionState(Enum):
-    OPEN = auto()  # waits for the node's identity
-    IDENTIFYING = auto()  # waits for the caller to authenticate the node
-    NEGOTIATING = auto()  # waits for the node's hello
+    OPEN = auto()
+    IDENTIFYING = auto()
+    NEGOTIATING = auto()
     V2 = auto()
-    LEGACY = auto()  # the protocol before version 2, in which reports are not acknowledged
+    LEGACY = auto()
     CLOSED = auto()
 
 
@@ -84,7 +84,6 @@ class NodeSession:
         self.deadline: float | None = now + limits.IDENTITY_SECONDS
 
     def receive(self, data: bytes) -> list[Event]:
-        """Returns the events of the frames that `data` completes, in order. After a fault, the last one is Closed."""
         if self.state is SessionState.CLOSED:
             return []
         if self._whole_messages:
@@ -98,14 +97,12 @@ class NodeSession:
         return self._read()
 
     def accept(self, *, now: float) -> list[Event]:
-        """Resumes reading once the node is authenticated. Returns the events of the frames buffered meanwhile."""
         if self.state is not SessionState.IDENTIFYING:
             return []
         self.state, self.deadline = SessionState.NEGOTIATING, now + limits.HELLO_SECONDS
         return self._read()
 
     def tick(self, *, now: float) -> list[Event]:
-        """At `deadline`, closes the session if the identity is missing, or switches to LEGACY if the hello is."""
         if self.deadline is None or now < self.deadline:
             return []
         if self.state is SessionState.NEGOTIATING:
@@ -114,14 +111,14 @@ class NodeSession:
         return self.close(CloseReason.TIMEOUT, f"no identity within {limits.IDENTITY_SECONDS} s")
 
     def command(self, command: Command) -> None:
-        """Queues a command. Call it only after negotiation, which determines the message format."""
+        """Call this only after negotiation, which determines the message format."""
         if self.protocol is not None:
             self._output += messages.build_command(command, self.protocol)
         elif self.state is not SessionState.CLOSED:
             raise ValueError(f"no command may be sent in state {self.state.name}")
 
     def acknowledge(self, *, report_id: str, result: AckResult) -> None:
-        """Queues the acknowledgement of a report. Call it only after the report's changes are committed."""
+        """Call this only after the report's changes are committed."""
         if self.state is SessionState.V2:
             self._output += messages.build_ack(report_id, result)
 

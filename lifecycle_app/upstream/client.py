@@ -23,7 +23,7 @@ from tasks_app.outbound.http_call import CallFault, CallResult, call_once
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 Evidence = dict[str, Any]
-QUANTITY_DEFAULT = 1  # the usage that is counted if the upstream reports no size
+QUANTITY_DEFAULT = 1
 
 
 @dataclass(frozen=True)
@@ -71,8 +71,6 @@ class Upstream(Protocol):
 
 @dataclass(frozen=True)
 class HttpUpstream:
-    """The shipped adapter: one host, from the settings."""
-
     url: str
     timeout_ms: int
     token: str | None = field(default=None, repr=False)
@@ -146,8 +144,6 @@ def evidence_of(request: str, answer: CallResult) -> Evidence:
 
 
 def excerpt(body: bytes) -> str:
-    """The beginning of an answer, safe to show: no control characters, whatever the bytes were."""
-    # A character takes at most 4 bytes in UTF-8.
     text = body[: 4 * limits.UPSTREAM_EXCERPT_LENGTH_MAX].decode("utf-8", errors="replace")
     return "".join(c if c.isprintable() else " " for c in text)[: limits.UPSTREAM_EXCERPT_LENGTH_MAX]
 

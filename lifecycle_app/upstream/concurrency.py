@@ -24,7 +24,7 @@ class UpstreamLimiter:
         self._slow_seconds = slow_seconds
         self._wait_seconds_max = wait_seconds_max
         self._freed = threading.Condition()
-        self._started_at: dict[object, float] = {}  # open calls, and when they began
+        self._started_at: dict[object, float] = {}
 
     @contextmanager
     def slot(self) -> Iterator[None]:

@@ -7,7 +7,5 @@ These terms are used throughout the package, beside those of docs/internals/arch
     drain     a node's graceful shutdown
     project   a user's Django project, which may run a node as its child and forward admin requests to it
     burst     a short run of a project's worker, which exits when it has no more work
-    plan      a schedule, which submits a task whenever it *fires*
     copy      a database that was duplicated from another, and would run the original's tasks again unless confirmed
-    restored  loaded from a backup, and so without the most recent tasks
 """

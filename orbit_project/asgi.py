@@ -27,7 +27,7 @@ async def application(scope: Any, receive: Any, send: Any) -> None:
     if scope["type"] != "websocket":
         await _django(scope, receive, send)
         return
-    await receive()  # websocket.connect
+    await receive()
     logger.warning("refused a WebSocket", extra={"detail": HTTP_ONLY})
     if SUBPROTOCOL in scope.get("subprotocols", ()):  # Only workers ask for it.
         await _refuse_worker(receive, send)

@@ -28,7 +28,7 @@ def main() -> None:
 
 
 def _is_help_request(arguments: list[str]) -> bool:
-    """Whether the arguments only request help. Arguments after `--` belong to another program."""
+    """Arguments after `--` belong to another program."""
     own = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return not own or own[0] == "help" or not {"-h", "--help"}.isdisjoint(own)
 

@@ -50,7 +50,6 @@ _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
 ]
-# The summary of each message, and the schema of its `data`.
 _MESSAGES: Final[dict[MessageType, tuple[str, Schema]]] = {
     MessageType.TASK_EVENT: ("An event of the feed.", ref("TaskEvent")),
     MessageType.OPERATION_STATUS: (

@@ -1,4 +1,4 @@
-"""Django settings. `config/configuration.py` reads and validates the values that an operator can set."""
+"""Django settings. The package `config` reads and validates the values that an operator can set."""
 
 import os
 import sys
@@ -16,7 +16,6 @@ PACKAGE = Path(__file__).resolve().parent
 IS_CHECKOUT = (PACKAGE.parent / "manage.py").exists()
 # Contains the templates and translations. In an installed package they are inside the package (setup.py).
 BASE_DIR = PACKAGE.parent if IS_CHECKOUT else PACKAGE
-# Relative paths of data files start here.
 DATA_DIR = BASE_DIR if IS_CHECKOUT else Path.cwd()
 
 try:
@@ -204,5 +203,5 @@ STORAGES = {
 }
 
 TRACES_WANTED = is_tracing_enabled(os.environ)
-METRICS_ARE_SHARED = "PROMETHEUS_MULTIPROC_DIR" in os.environ  # the variable of prometheus_client
+METRICS_ARE_SHARED = "PROMETHEUS_MULTIPROC_DIR" in os.environ
 LOGGING = logging_settings(log_format=ORBIT.log_format, log_level=ORBIT.log_level)

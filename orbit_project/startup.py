@@ -20,7 +20,6 @@ class CommandLine(ManagementUtility):
         super().execute()
 
     def fetch_command(self, subcommand: str) -> BaseCommand:
-        """Django calls this after loading the apps, just before it runs the command."""
         command = super().fetch_command(subcommand)
         if subcommand != "shell":  # It runs the user's own code, which needs its traceback.
             in_one_line = database_errors_in_one_line(CommandError, OperationalError, InterfaceError)

@@ -17,7 +17,7 @@ from tasks_app.api import urls as tasks_api
 from workers_app import api as workers_api
 
 urlpatterns = [
-    path("", RedirectView.as_view(pattern_name="admin:index")),  # for a user who opens the node's address
+    path("", RedirectView.as_view(pattern_name="admin:index")),
     path("admin", RedirectView.as_view(pattern_name="admin:index")),  # APPEND_SLASH is off, because of the API
     path("admin/one-time-login", one_time_login, name="one-time-login"),
     path("admin/i18n/setlang/", set_language, name="set_language"),

@@ -23,10 +23,7 @@ from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, n
 
 @cache
 def _store_counts() -> None:
-    """Starts the threads that record counts. Every request calls this, and `@cache` lets only the first call run.
-
-    A thread that was started on import would not survive the WSGI server's fork.
-    """
+    """Starts the threads at the first request, because threads that start on import would not survive a fork."""
     for loop in (counting(), naming()):
         loop.start()
         atexit.register(loop.stop, wait_seconds=COUNTING_STOP_SECONDS)

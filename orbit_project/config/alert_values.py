@@ -45,9 +45,9 @@ def _parse_address(value: str) -> str:
 
 
 def _parse_chat_url(value: str) -> str:
-    """Validates a webhook's URL. It may have a query, because some services put their token there."""
-    WEB_URL.parse(value.partition("?")[0])  # only to raise if the part before the query is invalid
-    if not re.fullmatch(r"[!-~]+", value) or "#" in value:  # `!-~` is printable ASCII without the space.
+    """The URL may have a query, because some services put their token there."""
+    WEB_URL.parse(value.partition("?")[0])
+    if not re.fullmatch(r"[!-~]+", value) or "#" in value:
         raise ValueError
     return value
 

@@ -16,7 +16,6 @@ VERIFYING_SSL_MODES: Final = ("VERIFY_IDENTITY", "VERIFY_CA")
 SSL_MODES: Final = (*VERIFYING_SSL_MODES, "PREFERRED", "DISABLED")
 
 POSTGRESQL_SCHEMES: Final = ("postgresql", "postgres")
-# libpq's connection parameters, and Django's `assume_role`.
 POSTGRESQL_OPTIONS: Final = (
     *("host", "hostaddr", "port", "dbname", "user", "password", "passfile", "service", "assume_role", "options"),
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcertmode", "sslcrl", "sslcrldir", "sslsni"),
@@ -28,12 +27,10 @@ POSTGRESQL_OPTIONS: Final = (
 )
 POSTGRESQL_SSL_MODES: Final = ("verify-full", "verify-ca", "require", "prefer", "allow", "disable")
 _POOLER_HINTS: Final = ("pgbouncer", "supa")  # Providers add these for other clients. Orbit needs no such hint.
-# What follows the scheme: `[user[:password]@]hosts[/name][?query]`. Commas separate several hosts.
 _POSTGRESQL_URL: Final = re.compile(
     r"(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<hosts>[^/?#@]*)"
     r"(?:/(?P<name>[^/?#@]*))?(?:\?(?P<query>[^#]*))?"
 )
-# One of those hosts: an IPv6 address in brackets or any other name, and an optional port.
 _POSTGRESQL_HOST: Final = re.compile(r"(\[[^\[\]]+\]|[^:\[\]\s]*)(?::([0-9]{0,5}))?")
 
 _PORT_ADVICE: Final = "The port must be a number up to 65535; put an IPv6 address in brackets."
@@ -48,8 +45,6 @@ _URL_DELIMITER: Final = re.compile(r"[#/?\[\]]")
 
 @dataclass(frozen=True, slots=True)
 class DatabaseUrl:
-    """Which database: `engine` is "sqlite" (`name` is its path), "postgresql" or "mysql" (MySQL and MariaDB)."""
-
     engine: str
     name: str
     user: str = ""
@@ -64,12 +59,11 @@ class DatabaseUrl:
 
     @property
     def ssl_mode(self) -> str | None:
-        """MySQL's TLS mode. A TLS file makes full verification the default. None leaves TLS to the client library."""
+        """A TLS file makes full verification the default. None leaves TLS to the client library."""
         has_tls_file = any(name in TLS_FILE_OPTIONS for name in self.option)
         return self.option.get("ssl_mode", "VERIFY_IDENTITY" if has_tls_file else None)
 
     def __str__(self) -> str:
-        """The URL without its password."""
         if self.engine == "sqlite":
             return f"sqlite:///{self.name}"
         login = quote(self.user, safe="") + (":***" if self.password else "")
@@ -85,7 +79,6 @@ class DatabaseUrl:
 
 
 def parse_database_url(value: str) -> DatabaseUrl:
-    """Parses a SQLite, PostgreSQL, MySQL or MariaDB URL. Raises InvalidValue."""
     scheme, _, rest = value.partition("://")
     if scheme.lower() == "sqlite":
         return _parse_sqlite(rest)
@@ -140,7 +133,7 @@ def _parse_mysql(value: str) -> DatabaseUrl:
 
 
 def _parse_mysql_options(query: str) -> dict[str, str]:
-    """The options by their usual names. `SSL-CA` is `ssl_ca`, as in the option files of the MySQL client."""
+    """`SSL-CA` is read as `ssl_ca`, as in the option files of the MySQL client."""
     options: dict[str, str] = {}
     for written_name, text in parse_qsl(query, keep_blank_values=True):
         name = written_name.lower().replace("-", "_")
@@ -194,7 +187,6 @@ def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
 
 
 def _parse_postgresql_hosts(text: str) -> tuple[str, str]:
-    """Turns `a:1,b:2` into libpq's parameters `a,b` and `1,2`."""
     hosts, ports = [], []
     for address in text.split(","):
         parts = _POSTGRESQL_HOST.fullmatch(address)
@@ -206,7 +198,7 @@ def _parse_postgresql_hosts(text: str) -> tuple[str, str]:
 
 
 def _parse_postgresql_options(query: str) -> dict[str, str]:
-    """Returns the query's options by name. Like libpq, it reads `ssl=true` as `sslmode=require`."""
+    """Like libpq, this reads `ssl=true` as `sslmode=require`."""
     options: dict[str, str] = {}
     for pair in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):  # For libpq, + is not a space.
         name, text = ("sslmode", "require") if pair == ("ssl", "true") else pair

@@ -19,7 +19,6 @@ SQL_MODE: Final = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBS
 
 
 def driver_problem(urls: Iterable[DatabaseUrl]) -> str | None:
-    """Explains how to install the driver that the databases need. Returns None if the driver can be imported."""
     engines = {url.engine for url in urls}
     if "postgresql" in engines and (problem := _postgresql_driver_problem()):
         return problem
@@ -57,7 +56,7 @@ def _mysql_driver_problem() -> str | None:
 
 
 def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
-    """The entry `default` of DATABASES. A relative SQLite path starts at `base`."""
+    """A relative SQLite path starts at `base`."""
     common = {
         # Pool threads keep their connections open. Orbit's database backends check idle connections themselves.
         "CONN_MAX_AGE": None,

@@ -20,7 +20,7 @@ _SHARED: list[Any] = [
     structlog.stdlib.add_logger_name,
     structlog.processors.TimeStamper(fmt="iso", utc=True),
 ]
-_renderers: list[Any] = []  # the last processors of every line; set by `logging_settings`
+_renderers: list[Any] = []
 
 
 def _without_request(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
@@ -72,7 +72,7 @@ class DirectLogger:
 
 
 def logging_settings(*, log_format: str, log_level: str) -> dict[str, Any]:
-    """Django's LOGGING for the settings; configures structlog, and routes warnings to the log, as side effects."""
+    """Returns Django's LOGGING. As side effects, it configures structlog and routes warnings to the log."""
     logging.captureWarnings(True)
     structlog.configure(
         processors=[

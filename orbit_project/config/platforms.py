@@ -5,7 +5,6 @@ import secrets
 from collections.abc import Mapping
 
 _LINK_SCHEMES = ("tcp://", "udp://", "sctp://")
-# What follows the service's name in its variables: PORT, PORT_3306_TCP_ADDR, SERVICE_HOST, NAME, ENV_USER and the like.
 _LINK_SUFFIX = re.compile(r"PORT(_\d+_(TCP|UDP|SCTP)\w*)?|SERVICE_(HOST|PORT\w*)|NAME|ENV_.+")
 _CLOUD_RUN_NAMES = ("K_SERVICE", "CLOUD_RUN_WORKER_POOL", "CLOUD_RUN_JOB")
 

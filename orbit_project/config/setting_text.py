@@ -8,8 +8,6 @@ FOUND_LENGTH_MAX: Final = 120
 
 # White space, the byte order mark, and the zero-width space that comes along when text is copied from a web page.
 _PADDING: Final = re.compile(r"\A[\s\ufeff\u200b]+|[\s\ufeff\u200b]+\Z")
-# The password, after `user:`, is matched but not captured. `place` is the host and port, and `rest` is the query or the
-# fragment with its leading ? or #.
 _URL: Final = re.compile(
     r"(?P<scheme>[\w+.-]+://)"
     r"(?:(?P<user>[^:/?#@\s]*):[^?#=]*@)?"
@@ -24,7 +22,6 @@ class InvalidValue(ValueError):
 
 
 def trimmed(text: str) -> str:
-    """The text without the invisible characters at its ends, such as the carriage return of a Windows file."""
     return _PADDING.sub("", text)
 
 

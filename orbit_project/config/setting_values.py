@@ -31,7 +31,7 @@ class Kind:
     parse: Callable[[str], Any]
     show: Callable[[Any], str] = str
     found: Callable[[str], str] = for_message  # formats invalid text for an error message, without any password
-    unset: Any = None  # the value of a setting that is not given and has no default
+    unset: Any = None
     clean: Callable[[str], str] = unquoted
 
 
@@ -54,7 +54,6 @@ def integer(low: int, high: int) -> Kind:
 
 
 def choice(*words: str, aliases: Mapping[str, str] | None = None) -> Kind:
-    """One of a few words, in any letter case. `aliases` maps other spellings, in lower case, to the words."""
     spellings = {word.lower(): word for word in words} | dict(aliases or {})
     return _kind(
         "one of " + ", ".join(words), lambda value: value.lower() in spellings, lambda value: spellings[value.lower()]
@@ -85,7 +84,7 @@ BOOLEAN: Final = _kind(
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where to listen: a host (an IPv6 one without its brackets) and a port; port 0 means any free one."""
+    """An IPv6 host has no brackets. Port 0 means any free one."""
 
     host: str
     port: int
@@ -104,12 +103,12 @@ class Address:
 
 
 def parse_address(value: str) -> Address:
-    """`host:port`, `[v6]:port` or `:port` (every address of the machine); ValueError for anything else."""
+    """Parses `host:port`, `[v6]:port`, or `:port` for every address of the machine."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]*)):([0-9]{1,5})", value, re.ASCII)
     if not match or int(match[3]) > 65_535:
         raise ValueError(f"not an address: {value!r}")
     if match[1] is not None:
-        ipaddress.IPv6Address(match[1])  # only to raise ValueError if the text in brackets is invalid
+        ipaddress.IPv6Address(match[1])
     return Address(match[1] or match[2] or ALL_INTERFACES, int(match[3]))
 
 
@@ -117,8 +116,6 @@ ADDRESS: Final = Kind("host:port", parse_address)
 
 
 def list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s]") -> Kind:
-    """A list of at least one item. Empty items, as after a trailing comma, are skipped."""
-
     def parse(value: str) -> tuple[Any, ...]:
         items = [item for item in map(unquoted, re.split(separator, value)) if item]
         if not items:
@@ -129,7 +126,6 @@ def list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s
 
 
 def _parse_host(value: str) -> str:
-    """The host as Django compares it with the Host header: in lower case, and an IPv6 address in brackets."""
     if re.fullmatch(r"\*|\.?[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\]", value, re.ASCII):
         return value.lower()
     if value.startswith("*."):

@@ -20,7 +20,6 @@ def is_tracing_enabled(environ: Mapping[str, str]) -> bool:
 
 
 def start_tracing_if_enabled() -> None:
-    """Raises CommandError if tracing is enabled and OpenTelemetry's packages are not installed."""
     if not settings.TRACES_WANTED:
         return
     try:

@@ -26,14 +26,14 @@ def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], No
 
     `serve` is given a function that starts the file watcher. It must call that after installing its SIGTERM handler.
     """
-    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":  # This is the parent.
+    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":
         sys.exit(_run_children())
     try:
         autoreload.check_errors(load)()
     except OperationalError:
         raise  # No change to the code would bring the database back.
     except Exception:
-        autoreload.run_with_reloader(autoreload.raise_last_exception)  # prints the error, and waits for a change
+        autoreload.run_with_reloader(autoreload.raise_last_exception)
         return
     changed = threading.Event()
     watcher = threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True)

@@ -23,7 +23,6 @@ _PROXIED_NAME_PREFIX: Final = "orbit_"
 
 
 def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], HttpResponse], prefix: str) -> HttpResponse:
-    """Calls `respond`, and translates between the cookie names in the settings and those that this client uses."""
     is_forwarded = request.path_info.startswith("/admin/") and logins.HEADER in request.headers
     if not (is_forwarded or prefix):
         return respond(request)

@@ -8,7 +8,6 @@ _log = structlog.get_logger("orbit.admin")
 
 
 def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
-    """Returns Django's CSRF failure page, after a warning if the browser used HTTPS but the server sees HTTP."""
     if not request.is_secure() and request.headers.get("Origin") == f"https://{request.get_host()}":
         _log.warning(
             "a form was sent over HTTPS, but the node sees HTTP: "

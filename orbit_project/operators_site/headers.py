@@ -19,7 +19,7 @@ _PAGES: Final = {
     "form-action": [SELF],
     "frame-ancestors": [NONE],
 }
-# By path prefix. The first prefix that matches applies.
+# The first path prefix that matches applies.
 POLICIES: Final = {
     "/v1/": {"default-src": [NONE], "frame-ancestors": [NONE]},
     "/admin/": {**_PAGES, "script-src": [SELF, UNSAFE_EVAL], "style-src": [SELF, UNSAFE_INLINE]},

@@ -6,10 +6,9 @@ from django.http import HttpRequest
 
 
 def client_address(request: HttpRequest) -> str | None:
-    """Returns the client's IP address, or None if it has none.
+    """Returns None without an IP address, because django-axes' `inet` column on PostgreSQL refuses other text.
 
-    django-axes stores the address in an `inet` column on PostgreSQL, which refuses any other text. All clients without
-    an IP address therefore share one count of failed logins.
+    All such clients therefore share one count of failed logins.
     """
     try:
         return str(ip_address(request.META.get("REMOTE_ADDR", "")))

@@ -25,7 +25,7 @@ class LoginForm(AuthenticationForm):
     )
 
     def confirm_login_allowed(self, user: Any) -> None:
-        """Checks the second factor. Called after the password has been verified."""
+        """Django calls this after it has verified the password."""
         super().confirm_login_allowed(user)
         if not second_factors.is_enabled(user):
             return

@@ -40,7 +40,6 @@ def make_link(base_url: str) -> str:
 @require_GET
 @never_cache
 def one_time_login(request: HttpRequest) -> HttpResponse:
-    """Logs in with a link from `make_link` and redirects to the admin site. Returns 404 for any invalid link."""
     if not settings.DEBUG or not is_local(request):
         raise Http404
     try:

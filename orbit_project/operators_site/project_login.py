@@ -61,7 +61,6 @@ def _authenticate(request: HttpRequest) -> logins.Login:
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
     login, key = logins.verify(request.headers[logins.HEADER], received, application_by_key)
-    # `admit` also updates the role of the user's running bulk operations, because only a request reveals a new role.
     operator = project_users.admit(application_by_key[key], login)
     vars(request)["user"] = ProjectUser(operator)  # The type stubs allow only Django's own users as `request.user`.
     apply_prefix(request, login.prefix)
@@ -78,7 +77,6 @@ def _authenticate(request: HttpRequest) -> logins.Login:
 
 
 def _time_zone(login: logins.Login) -> tzinfo:
-    """Returns the project's time zone, or UTC if this server does not know it. Pages name the zone in use."""
     try:
         return ZoneInfo(login.time_zone)
     except ZoneInfoNotFoundError, ValueError, OSError:
@@ -86,10 +84,7 @@ def _time_zone(login: logins.Login) -> tzinfo:
 
 
 def _comes_from(request: HttpRequest, origin: str) -> bool:
-    """Whether the browser sent the request from `origin`.
-
-    As in Django's CSRF check, the Origin header decides. Without one, HTTPS requires a matching Referer.
-    """
+    """As in Django's CSRF check, the Origin header decides. Without one, HTTPS requires a matching Referer."""
     if "Origin" in request.headers:
         return request.headers["Origin"] == origin
     return origin.startswith("http://") or request.headers.get("Referer", "").startswith(f"{origin}/")

@@ -10,7 +10,6 @@ from tasks_app.models import BulkOperation, FairnessKey, Namespace, ResourceKey,
 
 
 def used_features(request: HttpRequest) -> set[str]:
-    """Returns the names of the features that the user's applications use. The result is cached briefly."""
     return cached_for_tenants("used features", _find, request)
 
 

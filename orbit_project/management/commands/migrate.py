@@ -77,10 +77,7 @@ class Command(DjangoMigrate):
     def _migrate_when_tables_are_free(
         self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
     ) -> None:
-        """Retries a migration that could not lock a table.
-
-        The migration lock is released between tries, because the wait for a table has no limit.
-        """
+        """Releases the migration lock between tries, because the wait for a table has no limit."""
         self._chosen_verbosity = options["verbosity"]
         while not self._try_to_migrate(connection, waits, options):
             options = {**options, "verbosity": 0}  # Otherwise each try would repeat Django's headings.
@@ -90,7 +87,7 @@ class Command(DjangoMigrate):
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
         if action in ("apply_success", "unapply_success"):
-            self.verbosity = self._chosen_verbosity  # Retries run at verbosity 0 until a migration succeeds.
+            self.verbosity = self._chosen_verbosity
         super().migration_progress_callback(action, migration, fake)
 
     def before_pause(self) -> None:
@@ -149,11 +146,7 @@ def _require_stopped_servers(waits: WaitReporter, plan: Sequence[tuple[Migration
 
 
 def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:
-    """Receives `pre_migrate`, and adapts the migrations that are about to run.
-
-    For speed, each operation rebuilds only the model classes that it needs. If the database can roll back schema
-    changes, each migration is recorded as applied in the transaction that applies it.
-    """
+    """Receives `pre_migrate`, and adapts the migrations that are about to run."""
     # `record_atomically` must come second, or all model classes would be rebuilt for the operation that it adds.
     limit_rendering(plan)
     if connections[using].features.can_rollback_ddl:

@@ -129,10 +129,7 @@ class Command(BaseCommand):
 
 
 def _wait_for_admission(parent: Parent, setup: dict[str, Any]) -> CopyGuard:
-    """Reports the database's state to the parent, and waits until it lets this server use the database.
-
-    Returns the guard against running on an unconfirmed copy, for the caller to install.
-    """
+    """Waits until the parent lets this server use the database. Returns the guard for the caller to install."""
     is_production = "tenant" in setup
 
     # With `adopts`, the database gets the fingerprint by which its copies are detected. A development database gets
@@ -157,7 +154,7 @@ def _wait_for_admission(parent: Parent, setup: dict[str, Any]) -> CopyGuard:
     else:
         parent.wait_for_admission(f"database {own_id}")
     with as_command_errors():
-        guard.require_original()  # A copy that was confirmed above now counts as the original.
+        guard.require_original()
     return guard
 
 
@@ -200,7 +197,6 @@ def _set_up(setup: dict[str, Any]) -> None:
     if "tenant" in setup:
         with as_command_errors():
             set_up_project(**setup["tenant"], outbox=_outbox(setup), actor=audit.command("orbit"))
-        # This loop keeps the project's tokens from expiring.
         renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
@@ -267,7 +263,7 @@ class Parent:
                 responded.clear()
                 try:
                     self._loop.call_soon_threadsafe(responded.set)
-                except RuntimeError:  # The loop is closed, because the node is exiting.
+                except RuntimeError:
                     return
                 responded.wait()
 
@@ -297,7 +293,7 @@ class Parent:
 
 
 def _exit_descriptors(pid: int) -> list[int]:
-    """A descriptor that becomes readable when the process exits. Only Linux has one, and a sandbox may refuse it."""
+    """Only Linux can signal a process's exit on a descriptor, and a sandbox may refuse that."""
     try:
         return [os.pidfd_open(pid)]
     except AttributeError, OSError:
@@ -332,7 +328,6 @@ class UninterruptedMigrate(Migrate):
                 self._parent.report_progress(f"migrated {self._total}")
 
     def before_pause(self) -> None:
-        """Lets the process exit while it waits to retry a migration that could not lock its table."""
         self._allow_exit()
 
     def _allow_exit(self) -> None:

@@ -37,7 +37,6 @@ class Command(ServerCommand):
         )
 
     def check_migrations(self) -> None:
-        """Reports an error as a message, without a traceback."""
         with arguments.as_command_errors():
             super().check_migrations()
 

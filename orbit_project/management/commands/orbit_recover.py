@@ -1,7 +1,7 @@
 """`manage.py orbit_recover`: makes a database that was restored from a backup safe to use.
 
 A backup lacks the tasks that were accepted after it, and does not show which of its own tasks have run since. The
-projects' outboxes still have the entries of the lost tasks. `tasks_app.domain.recovery` decides each task's *fate*.
+projects' outboxes still have the entries of the lost tasks.
 
 The *objections*, the reasons why the command must not run, are reported together, mostly with the exit status 2. The
 status is 3 if some tasks could not be recovered. A backup that was loaded in a new place is a copy, which the recovery
@@ -121,7 +121,6 @@ def _find_lost_entries(
 
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
-    # If this run only added to a recovery that had already finished, `continues` is the time of that recovery.
     if report.continues is None:
         groups = {
             "Affected tasks in the backup": report.kept,
@@ -176,7 +175,7 @@ def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError
             f"Orbit database, run `manage.py orbit_confirm_database {project_copy_id}`, and repeat this command",
             returncode=2,
         )
-    if OUTBOX_VARIABLE in os.environ:  # A project passes the identity of its outbox in this variable.
+    if OUTBOX_VARIABLE in os.environ:
         application, namespace, fingerprint = json.loads(os.environ[OUTBOX_VARIABLE])
         if objection := objection_to_outbox(application, namespace, ProjectOutbox(fingerprint)):
             yield CommandError(objection)

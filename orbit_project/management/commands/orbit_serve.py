@@ -61,7 +61,6 @@ class Command(BaseCommand):
             metavar="N",
             help="number of processes that share the port; 0 starts one per core (default: 1)",
         )
-        # a file descriptor, passed by the supervisor to its processes
         parser.add_argument("--handover", type=int, help=SUPPRESS)
 
     def handle(self, *args: Any, drain_timeout: float, processes: int, handover: int | None, **options: Any) -> None:
@@ -137,7 +136,6 @@ class Command(BaseCommand):
 def run_node(
     source: socket.socket | Receiver, roles: tuple[str, ...], drain_seconds: float, on_ready: Callable[[], None]
 ) -> None:
-    """Serves in this process until SIGTERM or SIGINT."""
     start_tracing_if_enabled()
     first_start.watch()
     if not set(HTTP_ROLES).issuperset(roles):

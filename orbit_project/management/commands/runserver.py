@@ -26,7 +26,6 @@ PORT_MAX = 65_535
 
 class Command(runserver.Command):
     help = "Run one node for development, and restart it when the code changes. In production, use orbit_serve."
-    # Django sets these from the arguments.
     addr: str
     port: str
     use_ipv6: bool

@@ -40,7 +40,6 @@ def refusing_admin_site(request: HttpRequest) -> AdminSite | None:
 
 
 def _admin_site(urlconf: str | None) -> AdminSite | None:
-    """Return the site to which `admin:index` leads in a URLconf, by default ROOT_URLCONF."""
     resolver = get_resolver(urlconf)
     names = resolver.app_dict.get("admin")  # The site that was mounted last comes first.
     if not names:
@@ -52,7 +51,6 @@ def _admin_site(urlconf: str | None) -> AdminSite | None:
 
 
 def login_url() -> str | None:
-    """Return LOGIN_URL. If that is Django's default and leads nowhere, try the usual names of a login page."""
     if settings.LOGIN_URL != global_settings.LOGIN_URL:
         return resolve_url(settings.LOGIN_URL)
     match = is_valid_path(str(global_settings.LOGIN_URL))

@@ -1,7 +1,4 @@
-"""Finds the address that the browser used, which a proxy may have changed on the way to the project.
-
-The server needs it for its links and its CSRF check. The rules for trusted origins follow `CsrfViewMiddleware`.
-"""
+"""Finds the address that the browser used, for the server's links and CSRF check. It follows `CsrfViewMiddleware`."""
 
 from urllib.parse import SplitResult, urlsplit
 
@@ -41,7 +38,6 @@ def _is_trusted_origin(origin: SplitResult) -> bool:
 
 
 def _is_trusted_referer(referer: SplitResult, request: HttpRequest) -> bool:
-    """Return whether an HTTPS referer is on a trusted origin's host, or within the domain of the CSRF cookie."""
     hosts = [urlsplit(trusted).netloc.lstrip("*") for trusted in settings.CSRF_TRUSTED_ORIGINS]
     domain = settings.SESSION_COOKIE_DOMAIN if settings.CSRF_USE_SESSIONS else settings.CSRF_COOKIE_DOMAIN
     if domain:

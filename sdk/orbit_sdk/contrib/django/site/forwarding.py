@@ -1,6 +1,5 @@
-"""Converts the browser's request for Orbit's server, and the server's reply for the browser.
-
-Only the headers and cookies that are listed here pass between the two.
+"""Converts the browser's request for the server, and the reply for the browser. Only listed headers and cookies
+pass.
 """
 
 from collections.abc import AsyncIterator, Iterator
@@ -33,7 +32,6 @@ COOKIES = {name: f"orbit_site_{name}" for name in ("csrftoken", "django_language
 
 
 def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, str]]:
-    """Return the request for the server, and its headers. Raises RequestDataTooBig."""
     headers = {name: request.headers.get(name, "") for name in REQUEST_HEADERS}
     language = getattr(request, "LANGUAGE_CODE", None)
     if language:
@@ -44,8 +42,7 @@ def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, st
     if request.method != "POST":
         body = b""
     elif request.content_type == "multipart/form-data":
-        # A multipart body cannot be read again once a middleware has read `request.POST`, so the fields are encoded
-        # again. That loses nothing, because the site has no file uploads.
+        # A multipart body cannot be read again after `request.POST`, so it is encoded anew. The site has no uploads.
         body, headers["Content-Type"] = request.POST.urlencode().encode(), "application/x-www-form-urlencoded"
     else:
         body = request.body
@@ -55,18 +52,15 @@ def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, st
 
 
 def _header_safe(values: dict[str, str]) -> dict[str, str]:
-    """Leave out empty values, and those that a header cannot carry."""
     return {name: value for name, value in values.items() if value and value.isascii() and value.isprintable()}
 
 
 def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpResponseBase:
-    """Return the response for the browser. `prefix` is the path under which the project serves the site."""
     source = reply.response
     headers = {name: source.headers[name] for name in RESPONSE_HEADERS if name in source.headers}
     response: HttpResponseBase
     if reply.body is None:
-        # A download needs an async iterator under ASGI and a sync one under WSGI. Given the other kind, Django reads
-        # all of it into memory.
+        # Given the wrong kind of iterator for ASGI or WSGI, Django would read all of it into memory.
         download = _AsyncDownload(source) if isinstance(request, ASGIRequest) else _SyncDownload(source)
         if isinstance(download, _AsyncDownload):
             # This header turns GZipMiddleware off. On Django 6.0, it can compress each chunk of an async stream
@@ -98,7 +92,7 @@ def _copy_cookies(request: HttpRequest, source: httpx2.Response, response: HttpR
 
 
 class _Download:
-    """A streamed body. If the server stops sending, the error aborts the response, so that it cannot look complete."""
+    """If the server stops sending, the error aborts the response, so that it cannot look complete."""
 
     def __init__(self, source: httpx2.Response) -> None:
         self._source = source

@@ -1,7 +1,4 @@
-"""Sends a request for the admin site to the first server that accepts it, or explains why none does.
-
-A server is represented by `Credentials`, of which only the URL and the proxy setting are used.
-"""
+"""Sends a request for the admin site to the first server that accepts it, or explains why none does."""
 
 import ssl
 import time
@@ -37,10 +34,7 @@ class Reply:
 
 
 class Unavailable(Exception):
-    """No server gave a usable answer.
-
-    `reason` is translated and says what to do. `may_have_run` means that a server may have acted on the request.
-    """
+    """No server gave a usable answer. `reason` is translated. With `may_have_run`, a server may have acted."""
 
     def __init__(self, reason: str, detail: str, *, may_have_run: bool = False, status: int = 503) -> None:
         super().__init__(detail)
@@ -51,10 +45,7 @@ class Unavailable(Exception):
 
 
 def send(alias: str | None, login: Login, request: Request, headers: dict[str, str]) -> Reply:
-    """Sign the request, and return the first server's reply. Raises Unavailable.
-
-    After a failure it tries the next server, unless that could repeat a change.
-    """
+    """After a failure, the next server is tried, unless that could repeat a change."""
     nodes, keys = _nodes_and_keys(alias)
     headers = {**headers, "Accept-Encoding": "identity", "User-Agent": USER_AGENT, HEADER: sign(login, request, keys)}
     deadline = time.monotonic() + RESPONSE_SECONDS
@@ -73,7 +64,6 @@ def send(alias: str | None, login: Login, request: Request, headers: dict[str, s
 
 
 def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
-    """Return the backend's servers, and the keys with which to sign. Raises Unavailable."""
     backends = orbit_backends()
     try:
         if alias is not None and alias not in backends:
@@ -92,7 +82,6 @@ def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
 
 
 def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadline: float) -> Reply:
-    """Send the request to one server. `deadline` is a monotonic time. Raises Unavailable or BadRequest."""
     try:
         url = httpx2.URL(node.url + quote(request.path) + (f"?{request.query}" if request.query else ""))
     except httpx2.InvalidURL as error:
@@ -123,12 +112,11 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
 
 @cache
 def _tls_context(scheme: str) -> ssl.SSLContext:
-    """Return a shared TLS context. Plain HTTP gets one without the trusted certificates, which are slow to load."""
+    """Plain HTTP gets a context without the trusted certificates, which are slow to load."""
     return httpx2.create_ssl_context() if scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def _receive(response: httpx2.Response, request: Request, address: str, deadline: float) -> Reply:
-    """Read the response, unless it is a download. Raises Unavailable if the server did not accept the login."""
     status, result = response.status_code, response.headers.get(RESULT_HEADER, "")
     is_static = request.path.startswith("/static/")
     is_served_file = is_static and status in (200, 304)  # Static files need no login.
@@ -152,7 +140,7 @@ def _receive(response: httpx2.Response, request: Request, address: str, deadline
 
 
 def _explain(status: int, result: str) -> str:
-    """Return advice for the user. `result` is the server's verdict on the login, and empty if it gave none."""
+    """`result` is the server's verdict on the login, and empty if it gave none."""
     if result == Refusal.UNTRUSTED:
         return _(
             "The node does not trust this project. Add the project's LOGIN_KEY to ORBIT_LOGIN_KEYS on the server. "

@@ -1,12 +1,11 @@
-"""Limits the admin's list of a large outbox to a scope that is cheap to read, and tells the user which one.
+"""Limits the admin's list of a large outbox, because Django would count, search and sort millions of entries.
 
-Django's list counts, searches and sorts the whole table, which is too slow for millions of entries. Here, its search,
-filters, ordering, counts and actions apply within a *scope*, the first of these that is possible:
+The list and its actions apply within a *scope*, the first of these that is possible:
 
-1. The whole outbox, if it is small or the user asks for it.
-2. The entries whose ID or key is the search term.
-3. All entries in the chosen state, if they are few.
-4. A *part*: PART_SIZE consecutive entries, beginning with the newest. Links lead to the older parts.
+ 1. The whole outbox, if it is small or the user asks for it.
+ 2. The entries whose ID or key is the search term.
+ 3. All entries in the chosen state, if they are few.
+ 4. A *part*: PART_SIZE consecutive entries, beginning with the newest.
 """
 
 from collections.abc import Iterable, Sequence
@@ -32,7 +31,7 @@ PART_SIZE = 5_000
 # The parameters of a request.
 STATE = "state__exact"
 BEFORE = "_before"  # The part ends before this ID.
-EVERYTHING = "_everything"  # The user has asked for the whole outbox, however long that takes.
+EVERYTHING = "_everything"
 INSIDE_KEYS = "_inside"  # If this equals the search term, the list is not limited to exact matches.
 # The template posts the lowest ID of the part with an action. New entries may have moved the part since it was shown.
 SHOWN_FROM = "_shown_from"
@@ -53,7 +52,7 @@ class Scope:
 
 
 class OutboxChangeList(ChangeList):
-    """Django's list, restricted to a scope. The template shows `notice` and `notice_links` above it."""
+    """The template shows `notice` and `notice_links` above the list."""
 
     def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
         self._request = request
@@ -61,25 +60,23 @@ class OutboxChangeList(ChangeList):
         super().__init__(request, *args, **kwargs)
 
     def get_filters_params(self, params: Any = None) -> Any:
-        """Return the parameters that are filters. Django would mistake this module's own for field lookups."""
+        """Django would mistake this module's own parameters for field lookups."""
         lookups = super().get_filters_params(params)
         return {name: value for name, value in lookups.items() if name not in (BEFORE, EVERYTHING, INSIDE_KEYS)}
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[OutboxEntry]:
-        """Return the entries of the scope that match the search and the filters, or those ticked for an action."""
         entries: QuerySet[OutboxEntry] = super().get_queryset(request, exclude_parameters)
         selected_ids = _selected_ids(request)
         if selected_ids:
             return entries.filter(pk__in=selected_ids)
         if self.scope.kind is Kind.STATE:
-            # To avoid a sort, the database might read the whole table in the order of its primary key, and not use the
-            # index of states. Ordering by `pk + 0` gives the same order, and rules that plan out.
+            # Ordering by `pk + 0` keeps the database from reading the whole table by primary key to avoid a sort.
             unindexed = {"-id": (F("pk") + 0).desc(), "-pk": (F("pk") + 0).desc()}
             entries = entries.order_by(*(unindexed.get(str(column), column) for column in entries.query.order_by))
         return entries.filter(self.scope.condition)
 
     def get_results(self, request: HttpRequest) -> None:
-        """Let Django fetch the page, and hide its link to all entries if nothing is filtered."""
+        """Hide the link to all entries if nothing is filtered."""
         super().get_results(request)
         if not self._term and not self.get_filters_params():
             self.full_result_count = self.result_count  # Django shows the link if these counts differ.
@@ -90,7 +87,6 @@ class OutboxChangeList(ChangeList):
 
     @property
     def notice(self) -> str:
-        """What the list leaves out, if anything."""
         if self.scope.kind is Kind.EXACT:
             if self._matched_unique_calls:
                 return gettext("This list shows only the calls from about the time when the task was created.")
@@ -105,7 +101,6 @@ class OutboxChangeList(ChangeList):
 
     @property
     def notice_links(self) -> list[tuple[str, str]]:
-        """The label and query string of each other scope."""
         links: list[tuple[str, dict[str, Any]]] = []
         if self.scope.kind is Kind.EXACT:
             links.append((gettext("Search inside keys"), {INSIDE_KEYS: self._term, BEFORE: None}))
@@ -118,7 +113,7 @@ class OutboxChangeList(ChangeList):
         return [(label, self.get_query_string(changes)) for label, changes in links]
 
     def count_of(self, state: str) -> str:
-        """Return the number that `StateFilter` shows for a state, with a plus sign if there may be more matches."""
+        """Return the count of a state, with a plus sign if there may be more matches."""
         has_other_conditions = self._term or self.get_filters_params().keys() - {STATE}
         if not has_other_conditions and not self._covers_whole_outbox:  # The index of states can count alone.
             size = self._size_of(state)
@@ -129,7 +124,6 @@ class OutboxChangeList(ChangeList):
 
     @cached_property
     def _matches_in_any_state(self) -> QuerySet[OutboxEntry]:
-        """The entries that match the search and all filters except the one by state."""
         entries: QuerySet[OutboxEntry] = super().get_queryset(self._request, [STATE, "state__isnull"])
         return entries
 
@@ -163,7 +157,6 @@ class OutboxChangeList(ChangeList):
 
     @cached_property
     def _part(self) -> Scope:
-        """The newest `PART_SIZE` entries, or those before the ID in BEFORE. For an action, the part that was shown."""
         end = Q(pk__lt=_entry_id(self.params[BEFORE])) if BEFORE in self.params else Q()
         if SHOWN_FROM in self._request.POST:
             return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
@@ -177,7 +170,6 @@ class OutboxChangeList(ChangeList):
         return Scope(Kind.PART if has_upper_end else Kind.WHOLE, end)
 
     def _size_of(self, state: str) -> int:
-        """Count the entries in a state, up to one more than `PART_SIZE`."""
         if state not in self._state_sizes:
             self._state_sizes[state] = in_state(state).values("pk")[: PART_SIZE + 1].count()
         return self._state_sizes[state]
@@ -193,23 +185,17 @@ class StateFilter(ChoicesFieldListFilter):
 
 
 def is_unique_call(entry: OutboxEntry) -> bool:
-    """Whether the entry is a call of a `unique` task, so that other entries may have the same task."""
     return '"unique_key"' in entry.request
 
 
 def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) -> Q:
-    """Return the condition for the entries among which `admin.py` counts the calls of these entries' unique tasks.
-
-    `task_id` has no index, so a large outbox is searched only within the list's scope, or near the given entries. An
-    empty condition means the whole outbox.
-    """
+    """Return the range in which to count the calls of these entries' unique tasks, because `task_id` has no index."""
     if scope is not None and scope.kind is not Kind.EXACT:
         return scope.condition
     return Q() if _is_small_outbox() else _near(entries)
 
 
 def _near(entries: Iterable[OutboxEntry]) -> Q:
-    """Return the condition for the entries that were written shortly before or after these."""
     ranges = [Q(pk__range=(entry.pk - PART_SIZE // 2, entry.pk + PART_SIZE // 2)) for entry in entries]
     # The first condition matches nothing, whereas an empty Q would match everything.
     return Q(Q(pk__in=[]), *ranges, _connector=Q.OR)
@@ -221,7 +207,7 @@ def _is_small_outbox() -> bool:
 
 
 def _selected_ids(request: HttpRequest) -> list[int]:
-    """Return the entries that the user has ticked for an action. They may have left the scope since."""
+    """Ticked entries may have left the scope since they were shown."""
     # Django sets `select_across` if the action is for all matches, and not only for the ticked ones.
     if request.POST.get("select_across", "0") != "0":
         return []

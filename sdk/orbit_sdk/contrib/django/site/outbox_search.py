@@ -1,7 +1,7 @@
 """Finds outbox entries by result ID, key or task ID without scanning the outbox.
 
-The column `task_id` has no index, because one would add work for every task. A search by task ID therefore reads the
-result ID (the task's reference) from Orbit's tables, or uses the time that is part of the task's ID.
+An index on `task_id` would add work for every task. So a search by task ID reads the task's reference from Orbit's
+tables, or uses the time that is part of the ID.
 """
 
 import logging
@@ -27,7 +27,7 @@ from orbit_sdk.shared.outbox.statements import by_index
 _log = logging.getLogger("orbit_sdk.tasks")
 _TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # UUIDv7: 12 digits of milliseconds since the epoch
 _CLOCK_SKEW = timedelta(seconds=1)
-# How many entries `_by_time` reads at its first and second try. The second finds an entry that waited in a backlog.
+# The second, larger read finds an entry that waited in a backlog.
 _PROBE_SIZES = (200, 10_000)
 
 
@@ -41,7 +41,6 @@ def in_state(state: str) -> QuerySet[OutboxEntry]:
 
 
 def exact_matches(term: str) -> list[OutboxEntry]:
-    """Return the entries with this key or result ID, or else an entry with this task ID, if one can be located."""
     matches = list(all_entries().filter(key_digest=outbox.digest_of(term)))
     identifier = term.lower()
     if is_id(identifier):
@@ -52,7 +51,6 @@ def exact_matches(term: str) -> list[OutboxEntry]:
 
 
 def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
-    """Find the task's entry through the result ID in Orbit's tables. Return [] if the project cannot read those."""
     # The in-memory Orbit of tests has no tables.
     nodes = [] if in_memory.orbit else [node_options(backend.options) for backend in orbit_backends().values()]
     if not any(node is not None and node.is_derived for node in nodes):
@@ -69,11 +67,7 @@ def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
 
 
 def _by_time(task_id: str) -> list[OutboxEntry]:
-    """Find the task's entry by the time at which Orbit created the task.
-
-    An entry is usually sent soon after it becomes due. So this reads the sent entries backwards by their due time,
-    beginning at the task's creation.
-    """
+    """An entry is usually sent soon after it becomes due, so read backwards by due time from the task's creation."""
     latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
     if not settings.USE_TZ:
         latest = timezone.make_naive(latest)

@@ -1,7 +1,4 @@
-"""Finds out what became of the tasks on a page of outbox entries, for `admin.py`.
-
-It reads Orbit's tables if they are beside the project's, and otherwise asks the server.
-"""
+"""Finds out what became of the tasks on a page of outbox entries, from Orbit's tables or else from the server."""
 
 import logging
 import time
@@ -42,7 +39,7 @@ class TaskStatus:
 
 
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """Yield the status of each task of these sent entries. Raises OrbitError, possibly after some of them."""
+    """This can raise OrbitError after it has yielded some statuses."""
     backends = orbit_backends()
     alias = alias_in(destination)  # It is empty for the main backend, which is the first.
     backend = backends.get(alias) if alias else next(iter(backends.values()), None)
@@ -72,11 +69,7 @@ def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
 
 
 def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """Yield the statuses from the HTTP API. Raises ConnectionLost after READ_SECONDS.
-
-    The API cannot list tasks by ID. So this lists the tasks that were created while the entries were in the outbox.
-    That page usually has the entries' tasks, and any others are fetched one by one.
-    """
+    """The API cannot list tasks by ID. So this lists those of the entries' period, and fetches the others singly."""
     deadline = time.monotonic() + READ_SECONDS
     missing_ids = dict.fromkeys(entry.task_id for entry in entries)
     if len(missing_ids) > 1:

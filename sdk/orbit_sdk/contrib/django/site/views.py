@@ -35,10 +35,7 @@ _TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], librari
 @sensitive_post_parameters()
 @require_http_methods(["GET", "HEAD", "POST"])
 def serve(request: HttpRequest, path: str = "", backend: str | None = None, **captured: object) -> HttpResponseBase:
-    """Answer with the server's `/path`. `backend` is an alias in TASKS, by default the main one.
-
-    `captured` takes any values that the project's own URL pattern captures. They are ignored.
-    """
+    """Answer with the server's `/path`. Values that the project's own URL pattern has `captured` are ignored."""
     if not has_project_login() or not hasattr(request, "user"):
         return _point_to_server(request)
     if not request.user.is_authenticated:
@@ -67,8 +64,7 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
         return _notice(request, error.status, _("Orbit is unavailable"), error.reason, [error.detail])
 
 
-# Exempt `serve` from ATOMIC_REQUESTS in every database. A transaction would stay open while the server works, and on
-# SQLite it could block the project's other writers.
+# Under ATOMIC_REQUESTS, a transaction would stay open while the server works, and could block writers on SQLite.
 for _alias in settings.DATABASES:
     transaction.non_atomic_requests(using=_alias)(serve)
 
@@ -80,7 +76,7 @@ def leave(request: HttpRequest, **captured: object) -> HttpResponse:
 
 
 def _point_to_server(request: HttpRequest) -> HttpResponse:
-    """Tell the user to log in on the server itself. Anyone can open this page, so it does not show the address."""
+    """Anyone can open this page, so it does not show the server's address."""
     reason = _(
         "This page needs django.contrib.auth and its AuthenticationMiddleware. Without them, open /admin/ on Orbit's "
         "server. With NODE, the worker prints that address when it starts, and this command creates a user:"
@@ -90,7 +86,6 @@ def _point_to_server(request: HttpRequest) -> HttpResponse:
 
 
 def _login_url_of(request: HttpRequest, site_name: str) -> str:
-    """Return the login page of one of the project's admin sites. Raises PermissionDenied if this host has none."""
     try:
         return reverse("admin:login", urlconf=getattr(request, "urlconf", None), current_app=site_name)
     except NoReverseMatch:

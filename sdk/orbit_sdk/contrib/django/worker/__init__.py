@@ -1,8 +1,7 @@
-"""Runs Django tasks. `serving.py` assembles the worker, and `execution.py` runs one attempt.
+"""Runs Django tasks, and the jobs of `manage.py orbit`. The terms of `orbit_sdk.tasks` apply.
 
-- A *job* runs in its own thread until `manage.py orbit` stops. If the worker has a supervisor, most jobs run there.
+- A *job* runs in its own thread until the command stops. If the worker has a supervisor, most jobs run there.
 - An `App` is the SDK's own registry of tasks, not a Django app. A *library* is another source of tasks, such as Celery.
-- A *follower* is the `on_failure` or `on_settled` task of another task, whose ending is its *cause*.
 - A *refusal* is an outbox entry or command that Orbit has refused.
 - A *burst* is a run with `--burst`, which exits once no work is left.
 

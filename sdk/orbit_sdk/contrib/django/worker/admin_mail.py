@@ -1,8 +1,7 @@
-"""Mails the project's ADMINS about unknown outcomes, dead letters (tasks that failed for good) and refusals.
+"""Mails the project's ADMINS about unknown outcomes, dead letters and refusals.
 
-The server decides when an alert is due, but only the project can send mail. It gives each alert to the one worker that
-*claims* it, and offers it again unless that worker confirms it. The server keeps no list of refusals, so the worker
-supplies the text of that alert.
+The server decides when an alert is due, but only the project can send mail. The server gives each alert to the one
+worker that claims it, and offers it again unless that worker confirms it.
 """
 
 import logging
@@ -27,12 +26,11 @@ from orbit_sdk.encoding.wire import Answer, post
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 60.0
-# A search for refusals is slow if it must skip many canceled or debounced entries. So the next search waits at least
-# this many times as long as the last one took.
+# A search for refusals can be slow, so the next one waits at least this many times as long as it took.
 PAUSE_RATIO = 100
 PAUSE_SECONDS_MAX = 600.0
-WAIT_SECONDS = 10.0  # for one mail to be sent, before the check continues without it
-SENDERS_MAX = 10  # While this many mails are still being sent, no further alert is claimed.
+WAIT_SECONDS = 10.0
+SENDERS_MAX = 10
 
 
 @dataclass(frozen=True)
@@ -44,7 +42,7 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """Claims due alerts from the server, mails them and confirms them. Each thread needs its own instance."""
+    """Each thread needs its own instance."""
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
         self.site_url = links.site_url(options, alias) or client.credentials.url
@@ -56,17 +54,15 @@ class AdminMail:
         self._senders: list[_Sender] = []
 
     def run(self, stopping: threading.Event) -> None:
-        """Mail dead letters and refusals until `stopping` is set. Other jobs call `send_next` for unknown outcomes."""
         poll(stopping, self.send_failures, "mail ADMINS about failed tasks")
 
     def send_next(self) -> None:
-        """Send one alert about unknown outcomes, if one is due. Raises OrbitError."""
+        """Send one alert about unknown outcomes, if one is due."""
         # A request without `kind` asks for unknown outcomes.
         for alert in self._claim({}):
             self._send(alert, "Check whether the work took effect, then record your decision:", self._link_of(alert))
 
     def send_failures(self) -> float:
-        """Send the due alerts about dead letters and refusals, and return the seconds until the next check."""
         if settings.DEBUG or not settings.ADMINS:  # Django mails no errors in development either.
             return CHECK_SECONDS
         for alert in self._claim({"kind": "DEAD_LETTERS"}):
@@ -79,7 +75,7 @@ class AdminMail:
         return min(pause, PAUSE_SECONDS_MAX)
 
     def _send_refusals(self, refusals: Refusals) -> None:
-        """Mail a summary of the outbox's refusals, if the server says that one is due."""
+        """The server keeps no list of refusals, so the worker supplies this alert's text."""
         if not refusals.has_entries:  # Only commands were refused, so there is no task to resend.
             advice, link = "The log of the relay has the details.", ""
         else:
@@ -99,13 +95,13 @@ class AdminMail:
         return self._client.call(post("/v1/alerts:claim", request, _read_alerts))
 
     def _link_of(self, alert: _Alert) -> str:
-        """Return the URL of the alert's page. The server's link is only a path unless it has an ORBIT_SITE_URL."""
+        """The server's link is only a path unless it has an ORBIT_SITE_URL."""
         if self._has_given_url or alert.link.startswith("/"):
             return f"{self.site_url}/admin/{alert.link.rpartition('/admin/')[2]}"
         return alert.link
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
-        """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check."""
+        """A mail that takes longer than WAIT_SECONDS is confirmed at a later check."""
         # Advice about the project's settings does not apply to a command, or to the server's own URL.
         is_own_link = link.startswith(("/", self.site_url))
         link_advice = self._link_advice if is_own_link else ""
@@ -125,10 +121,7 @@ class AdminMail:
 
 
 class _Sender(threading.Thread):
-    """Sends one mail in a thread of its own.
-
-    Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping.
-    """
+    """Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping."""
 
     def __init__(self, alert: _Alert, body: str) -> None:
         super().__init__(name="orbit-mail", daemon=True)

@@ -18,19 +18,16 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.shared.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
-SEND_SECONDS = 2.0  # After this time, a call of `send` begins no further round.
-# `send` waits for the postponed entries that become due within this time. If some are still unsent this long after the
-# last one was due, it gives up.
+SEND_SECONDS = 2.0
+# How far ahead `send` waits for postponed entries, and how long after the last one's due time it gives up.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
 class BurstOutbox:
     """Sends the outbox, and decides whether the command must still wait for it.
 
-    It must not wait forever for an entry that Orbit keeps turning away, for example because its queue is full. The
-    tasks that run meanwhile may make room, so each postponed entry gets one more try after the last task has ended.
-
-    Cancels, signals and changes of schedules must all be delivered, unless they wait for an entry that stays unsent.
+    An entry that Orbit keeps turning away gets one more try after the last task has ended, which may have made room.
+    Commands must all be delivered, unless they wait for an entry that stays unsent.
     """
 
     def __init__(self, relay: Relay, alias: str) -> None:
@@ -47,10 +44,7 @@ class BurstOutbox:
         self._last_try_at: datetime | None = None  # when the last postponed entry gets its one more try
 
     def send(self, has_tasks: bool) -> bool:
-        """Send what is due, and return whether anything was sent or still has a try to come.
-
-        `has_tasks` says that tasks remain to be run. Raises OrbitError if something stays unsent for too long.
-        """
+        """Send what is due, and return whether anything was sent or still has a try to come."""
         made_progress = False
         ends_at = time.monotonic() + SEND_SECONDS
         while time.monotonic() < ends_at and self._relay.catch_up():
@@ -61,10 +55,8 @@ class BurstOutbox:
         return self._awaits_last_tries()
 
     def _awaits_last_tries(self) -> bool:
-        """Return whether a command is undelivered, or a postponed entry has yet to get its last try.
-
-        The first call fixes the time at which the last of those entries is due. An entry no longer counts once a
-        further failure has postponed it beyond that time.
+        """An entry no longer counts once a further failure has postponed it beyond the time that the first call
+        fixes.
         """
         now = timezone.now()
         if self._last_try_at is None:
@@ -79,7 +71,7 @@ class BurstOutbox:
 
 
 def with_database[T](function: Callable[..., T], *args: object) -> T:
-    """Call a function with a time limit on its SQL statements. Raises OrbitError if the project's database fails."""
+    """Call a function with a time limit on its SQL statements."""
     guard_connections()
     try:
         with own_statements():

@@ -1,7 +1,4 @@
-"""Lets a Django task be the child of any task: `context.child(task, args=…)` and `context.publish(task, args=…)`.
-
-A child bypasses the outbox, so the id of its result is Orbit's task id.
-"""
+"""Lets a Django task be a child. It bypasses the outbox, so the id of its result is Orbit's task id."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -21,8 +18,8 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 def _submission(
     task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """Build the submission of a child. A task with the default priority inherits its parent's."""
-    # The result is built only because that converts the arguments as `enqueue()` does. It therefore needs no ID.
+    """A task with the default priority inherits its parent's."""
+    # Building a result converts the arguments as `enqueue()` does.
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
     submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)
     call = Call(converted.args, converted.kwargs, task.priority)

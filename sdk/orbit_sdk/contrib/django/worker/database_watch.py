@@ -1,7 +1,4 @@
-"""Ends a service whose settings no longer lead to a usable database, so that it is restarted with fresh ones.
-
-The *service* is `manage.py orbit` or `manage.py orbit_outbox_relay`.
-"""
+"""Ends a command whose settings no longer lead to a usable database, so that it is restarted with fresh ones."""
 
 import threading
 import time
@@ -17,14 +14,12 @@ from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.guard import guard_of, last_failure, own_statements
 from orbit_sdk.worker.running.background import JobFailed
 
-PAUSE_SECONDS = 2.0  # between two looks for trouble, and between two tries to connect
-ROUTINE_SECONDS = 60.0  # between two tries without any sign of trouble, under `is_routine`
+PAUSE_SECONDS = 2.0
+ROUTINE_SECONDS = 60.0
 OUTAGE_SECONDS_MAX = 300.0  # longer than a failover, which a restart would not shorten
 
 
 class _Problem(NamedTuple):
-    """Why the database is unusable, and how long that may last before the service ends."""
-
     reason: str
     seconds_max: float
 
@@ -32,17 +27,15 @@ class _Problem(NamedTuple):
 class DatabaseWatch:
     """A job that tries a new connection to the outbox's database after any thread had trouble with it.
 
-    With `is_routine`, it also tries one every ROUTINE_SECONDS, because a supervisor does not learn of the failed
-    connections of its worker processes.
+    With `is_routine`, it also tries one periodically, because a supervisor does not learn of its workers' failures.
     """
 
     def __init__(self, using: str | None = None, *, is_routine: bool = False) -> None:
         self._alias = using or router.db_for_write(OutboxEntry)
         self._is_routine = is_routine
-        self._worked_at = time.monotonic()  # when the database was last known to be usable
+        self._worked_at = time.monotonic()
 
     def run(self, stopping: threading.Event) -> None:
-        """Watch the database until `stopping` is set. Raises JobFailed if it stays unusable."""
         while not stopping.wait(PAUSE_SECONDS):
             is_due = self._is_routine and time.monotonic() - self._worked_at >= ROUTINE_SECONDS
             if is_due or last_failure(self._alias) >= self._worked_at:
@@ -50,9 +43,7 @@ class DatabaseWatch:
                 self._worked_at = time.monotonic()
 
     def _await_recovery(self, stopping: threading.Event) -> None:
-        """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
-        # Each limit has its own start time. Otherwise, one refused login late in an outage would at once exceed the
-        # limit for logins.
+        # Each limit has its own start time, or one refused login late in an outage would at once exceed its limit.
         began_at_by_limit: dict[float, float] = {}
         while True:
             problem = self._find_problem()
@@ -65,7 +56,7 @@ class DatabaseWatch:
                 return
 
     def _find_problem(self) -> _Problem | None:
-        """Try a new connection. Return None if it works, or if a restart would not help."""
+        """Return None if a new connection works, or if a restart would not help."""
         connection = connections[self._alias]  # Only this thread uses the object.
         # Backends that need no time limits, such as SQLite, are not watched.
         if guard_of(connection) is None:

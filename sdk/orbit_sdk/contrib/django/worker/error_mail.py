@@ -1,11 +1,7 @@
 """Keeps Django from mailing ADMINS about each failed attempt. ADMINS get an alert if the task fails for good.
 
-Django logs a failed attempt as an error, which its default logging mails. Only mail handlers are muted:
-
-- If the task has not failed for good, every mail handler on the ancestors of the tasks' logger is muted.
-- If it has, only Django's default handler is muted. The project's own handlers still mail the error, because the alert
-  does not contain the exception.
-- If the project has put a mail handler on the tasks' logger itself, none is muted.
+After a final failure, the project's own handlers still mail the error, because the alert does not contain the
+exception. If the project has put a mail handler on the tasks' logger itself, none is muted.
 """
 
 import logging
@@ -23,12 +19,11 @@ from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.states import TaskState
 
-_LOGGERS = ("django.tasks", BACKPORT)  # the tasks' loggers: that of Django, and that of the package django-tasks
+_LOGGERS = ("django.tasks", BACKPORT)
 _muted_handlers: ContextVar[tuple[logging.Handler, ...]] = ContextVar("orbit_muted_mail_handlers", default=())
 
 
 def without_error_mail(backend: BaseTaskBackend, result: OrbitTaskResult) -> AbstractContextManager[None]:
-    """Return the context in which to send a signal about `result`. It mutes the mail for a failed attempt."""
     if result.status != TaskResultStatus.FAILED or not isinstance(backend, SendsToOrbit):
         return nullcontext()
     # Django's status is FAILED after any failed attempt. Orbit's state is FAILED only if no retry follows.
@@ -40,8 +35,7 @@ def _muted(*, is_final: bool) -> Iterator[None]:
     candidates = _default_handlers() if is_final else _inherited_handlers()
     handlers = tuple(handler for handler in candidates if isinstance(handler, AdminEmailHandler))
     for handler in handlers:
-        # The filter stays for good, and acts only while `_muted_handlers` has its handler. Filters for one handler are
-        # equal, so `addFilter` adds only the first.
+        # Filters for one handler are equal, so `addFilter` adds only the first.
         handler.addFilter(_MayMail(handler))
     token = _muted_handlers.set(handlers)
     try:
@@ -70,8 +64,6 @@ def _inherited_handlers() -> Iterator[logging.Handler]:
 
 @dataclass(frozen=True)
 class _MayMail:
-    """A handler's logging filter, which drops the tasks' records while the handler is muted."""
-
     handler: logging.Handler
 
     def __call__(self, record: logging.LogRecord) -> bool:

@@ -1,8 +1,7 @@
 """Runs one attempt of a Django task, in a worker or for the ImmediateBackend, and sends Django's signals for it.
 
-The worker reports the outcome to Orbit independently of the `TaskResult`. The result is only for the signals'
-receivers, so it predicts what Orbit will store: SUCCESSFUL, or FAILED with `metadata["will_retry"]`. It stays RUNNING
-if the attempt does not decide the task, because it raised `Unknown` or the worker lost its lease.
+The `TaskResult` is only for the signals' receivers, and predicts what Orbit will store. It stays RUNNING if the attempt
+does not decide the task, because it raised `Unknown` or lost its lease.
 """
 
 import asyncio
@@ -69,12 +68,11 @@ _log = logging.getLogger("orbit_sdk.tasks")
 _LEASE_LOST = "LEASE_LOST"
 _TIMED_OUT = "ATTEMPT_TIMEOUT"
 _TIMEOUT_POLL_SECONDS = 0.1
-# The final state and error of a task that stops with one of these values of `ctx.cancel_reason`. It is not retried.
+# The final state and error of a task that stops for one of these reasons.
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
 
 def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
-    """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
     path, options = task.module_path, options_of(task, task_backends[alias])
     load = partial(_load_handler, path, alias)
     handler = handler_for(task, alias)
@@ -93,7 +91,6 @@ def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
 
 
 def _reconciler_for(task: DjangoTask, options: TaskOptions, enter_attempt: EnterMiddleware) -> HandlerFunction | None:
-    """Return the handler that runs the task's `reconcile` function, or None if it has none."""
     reconcile = options.load_reconcile(task.func, takes_context=task.takes_context)
     if reconcile is None:
         return None
@@ -104,7 +101,6 @@ def _reconciler_for(task: DjangoTask, options: TaskOptions, enter_attempt: Enter
 def _enter_attempt(
     task: DjangoTask, options: TaskOptions, alias: str, middleware: list[Middleware], ctx: Context, payload: Any
 ) -> Iterator[None]:
-    """Apply the middleware around a reconcile function."""
     result = _result_of_attempt(task, alias, ctx, payload)
     context = OrbitTaskContext(task_result=result, _context=ctx)
     with (
@@ -115,12 +111,10 @@ def _enter_attempt(
 
 
 def configuration_errors(backend: BaseTaskBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
-    """Yield the errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are keyed by module path."""
     try:
         _middleware_of(backend)
     except ConfigError as error:
         yield str(error)
-    # The module path of the task that each name, whether a path or an alias, belongs to.
     owners = {path: path for path in tasks}
     for path, task in tasks.items():
         try:
@@ -147,7 +141,6 @@ def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
 
 
 def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
-    """Return a worker handler that runs `task` for the backend `alias`. Raises ConfigError."""
     # Look the backend up once. In the context of each attempt, Django would create a new instance.
     backend = task_backends[alias]
     options, middleware = options_of(task, backend), _middleware_of(backend)
@@ -160,7 +153,6 @@ def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
 
 
 def _result_of_attempt(task: DjangoTask, alias: str, ctx: Context, payload: Any) -> OrbitTaskResult:
-    """Build the RUNNING result of an attempt from its payload. Raises Fail if that is not a Django task's call."""
     call = read_payload(payload)
     if call is None:
         raise Fail("INVALID_PAYLOAD", EXPECTED)
@@ -177,10 +169,9 @@ def run_attempt(
     *,
     can_wait: bool = False,
 ) -> Any:
-    """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
+    """Call the task, record the outcome in `result`, and return or raise what the worker reports.
 
-    `middleware` defaults to the backend's. With `can_wait`, a task whose database is down may wait for it (see
-    `orbit_sdk.tasks.database_waits`).
+    With `can_wait`, a task whose database is down may wait for it.
     """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
     ctx.args, ctx.kwargs = _copied_arguments(result)
@@ -203,9 +194,7 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # This `retry_on` comes only from the backend's DEFAULTS, so it must not retry a call that has chosen
-            # `RetryPolicy.on_request()`. `options` does not show the call's policy, but under other policies this has
-            # no effect.
+            # A `retry_on` from DEFAULTS must not retry a call that has chosen `RetryPolicy.on_request()`.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome before the signal's receivers run.
@@ -224,18 +213,16 @@ def run_attempt(
 
 
 def _copied_arguments(result: OrbitTaskResult) -> Arguments:
-    """Return copies of the result's arguments, as the task's function takes them."""
     call_types = types_of(result.task)
 
     def copy_argument(value: Any, parameter_name: str, _place: str) -> Any:
-        # `with_choices` restores enum members that were sent as strings or integers.
         return call_types.with_choices(_copy(value), parameter_name)
 
     return call_types.each(copy_argument, result.args, result.kwargs)
 
 
 def _copy(value: Any) -> Any:
-    """Return a deep copy. For JSON data, this is several times faster than `deepcopy`."""
+    """For JSON data, this is several times faster than `deepcopy`."""
     if value is None or isinstance(value, str | int | float):
         return value
     if type(value) is dict:
@@ -253,7 +240,6 @@ def _call_task(
     result: OrbitTaskResult,
     ctx: Context,
 ) -> Any:
-    """Call the task's function inside its middleware, and return the value in the form in which it is stored."""
     context = OrbitTaskContext(task_result=result, _context=ctx)
     if options.steps:
         AttemptState(ctx).convert_step_values(DjangoStepValues)
@@ -291,7 +277,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
-    follow_coroutine(ctx)  # If the task hangs, the report shows the stack of this coroutine.
+    follow_coroutine(ctx)
     scope = asyncio.timeout(None)
 
     async def watch() -> None:
@@ -313,7 +299,6 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
 
 
 def _with_tenant(backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context) -> AbstractContextManager[None]:
-    """Return a context manager that activates the task's tenant outside its middleware."""
     context = OrbitTaskContext(task_result=result, _context=ctx)
     return tenant_activation.activated(backend.options, context.tenant, context)
 
@@ -329,11 +314,7 @@ def _send_signal(name: str, backend: BaseTaskBackend, result: OrbitTaskResult, c
 
 
 def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
-    """Return the exception that the worker reports for an attempt that raised `error`.
-
-    An exception of the project becomes a `Fail` whose details name its class, because a Django result must show that
-    class in `errors`.
-    """
+    """Turn an exception of the project into a `Fail` that names its class, which a result must show in `errors`."""
     state = AttemptState(ctx)
     error = state.failure_of(error)
     # The SDK's own exceptions, such as Fail, Retry and Unknown, already say what to report.
@@ -341,8 +322,7 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
-    # A task with steps has recorded an outcome such as a failed child or a timed-out wait, so a retry would fail in the
-    # same way. A task without steps starts afresh, and may be retried.
+    # A task with steps has recorded an outcome such as a failed child, so a retry would fail in the same way.
     retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
@@ -351,14 +331,14 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
-    set_return_value(result, unmarked(value))  # Decimals that were marked for the encoder become plain ones.
+    set_return_value(result, unmarked(value))
     update_result(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
 
 
 def _record_exception(
     result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
 ) -> None:
-    """Give the result the state and the error that Orbit will store. `error` is what the task itself raised."""
+    """`error` is what the task itself raised."""
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides what becomes of the task.
     if is_unknown(reported):
@@ -379,7 +359,6 @@ def _record_exception(
 
 
 def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, report: Report) -> bool:
-    """Predict whether Orbit will run another attempt after this failure."""
     if not report.retryable or not AttemptState(ctx).may_retry or ctx.cancel_reason in _STOPPED:
         return False
     try:

@@ -1,11 +1,8 @@
-"""Finds the outbox entries that were refused or canceled before Orbit had a task, whichever relay sent them.
+"""Finds the outbox entries that were refused or canceled before Orbit had a task, for their `on_failure`.
 
-Orbit cannot report these failures, but their tasks' `on_failure` must still run.
-
-Failed entries are never deleted, so each watched task has a *position*: a time, stored in `FeedPosition`, before which
-its failures are ignored. The position stays well behind the present, because an entry's time comes from its relay's
-clock, and its transaction can commit late. Each search therefore finds recent entries again, and this process remembers
-which it has handled.
+Failed entries are never deleted, so each watched task has a *position*: a time before which its failures are ignored.
+It stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
+late. So this process remembers which recent entries it has handled.
 """
 
 import hashlib
@@ -21,8 +18,7 @@ from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.endings import WATCH_PERIOD
 
-# How far a position stays behind the present. Without USE_TZ, the entries' times go back by an hour when daylight
-# saving time ends, so the overlap must be longer than that.
+# How far a position stays behind. Without USE_TZ, times go back by an hour when daylight saving time ends.
 OVERLAP = timedelta(hours=2)
 PAUSE_RATIO = 100  # A search may read all canceled entries, so the next one waits this many times as long as it took.
 PAUSE_SECONDS_MAX = 60.0
@@ -31,13 +27,11 @@ _POSITION_IDS_FROM = 2**34
 
 
 class FailedEntries:
-    """The refused and canceled entries of one destination."""
-
     def __init__(self, destination: str) -> None:
         self._destination = destination
-        self._since: dict[str, datetime] = {}  # the position of each watched handler
+        self._since: dict[str, datetime] = {}
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
-        self._searched_at = datetime.now(UTC)  # when the last search began
+        self._searched_at = datetime.now(UTC)
         self._due_at = 0.0  # by the monotonic clock
 
     @property
@@ -45,7 +39,6 @@ class FailedEntries:
         return time.monotonic() >= self._due_at
 
     def watch(self, handlers: Collection[str]) -> None:
-        """Load the positions of the handlers. A new one starts now."""
         stored_positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
         for handler in sorted(set(handlers) - self._since.keys()):
             position, _ = stored_positions.get_or_create(
@@ -55,10 +48,7 @@ class FailedEntries:
             self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
-        """Yield the watched entries that this process has not handled.
-
-        An entry counts as handled when the caller asks for the next one, so it is yielded again after an error.
-        """
+        """An entry counts as handled when the caller asks for the next one, so it is yielded again after an error."""
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
@@ -78,9 +68,8 @@ class FailedEntries:
         return position is not None and entry.updated_at >= project_time(position)
 
     def advance(self) -> None:
-        """Move the positions forward. Call it once every entry that `new` has yielded has its follower.
-
-        To keep writes rare, a position is saved only if it would move by more than OVERLAP.
+        """Call this once every yielded entry is followed up. To keep writes rare, a position moves only in large
+        steps.
         """
         new_position = self._searched_at - OVERLAP
         lagging_handlers = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]

@@ -23,7 +23,7 @@ from orbit_sdk.tasks.follow_ups import ON_FAILURE, Cause
 
 
 class FailedTasks:
-    """Handles the failures of the backend `alias`. `watched` returns the names of the tasks that have `on_failure`."""
+    """`watched` returns the names of the tasks that have `on_failure`."""
 
     def __init__(
         self, client: OrbitClient, alias: str, watched: Callable[[], Collection[str]], follow: Callable[[Cause], bool]
@@ -32,21 +32,17 @@ class FailedTasks:
         self._follow = follow
         self._client = client
         self._entries = FailedEntries(destination_of(alias))
-        # This keeps the followers that cannot be enqueued in memory. It raises an outage of the database instead.
         self._postponed = Postponed(check_outbox_database)
         self._restored = RestoredEntries(client)
         self._watcher = Watcher(client, ON_FAILURE, watched, self._follow_task, check_outbox_database)
 
     def watch(self) -> None:
-        """Have failures recorded from now on. Raises ConfigError if Orbit cannot do that for this worker."""
+        """Have failures recorded from now on."""
         self._watcher.start()
         self._entries.watch(self._watched())
 
     def run_once(self, *, is_routine: bool = False) -> int:
-        """Handle one page of Orbit's failures and those in the outbox, and return how many there were.
-
-        A routine check leaves out the outbox if its last search was slow.
-        """
+        """Return the number of failures handled. A routine check leaves out the outbox if its last search was slow."""
         if not self._watched():
             return 0
         self._entries.watch(self._watched())
@@ -58,7 +54,7 @@ class FailedTasks:
                 name = f"on_failure task of task {entries.reference_of(entry.key)}"
                 self._postponed.attempt(name, partial(self._follow_entry, entry))
                 count += 1
-            # Postponed followers are lost in a crash, and their entries must then be found again.
+            # Postponed follow-up tasks are lost in a crash, and their entries must then be found again.
             if not self._postponed:
                 self._entries.advance()
         return count
@@ -67,8 +63,7 @@ class FailedTasks:
         entry = _entry_of_canceled(cause)
         if entry is not None and entry.is_refusal_reported:
             return True
-        # A delayed call may still have been in the outbox during a recovery. Orbit then takes it for a new task and
-        # gives it no restore token, and only the entry shows that the call is older.
+        # A call that was in the outbox during a recovery gets no restore token. Only its entry shows that it is older.
         if entry is not None and cause.restore_token is None:
             cause = cause._replace(restore_token=self._restored.token_of(entry.request, entry.created_at))
         return self._follow(cause)
@@ -92,7 +87,6 @@ def check_outbox_database() -> None:
 
 
 def _entry_of_canceled(cause: Cause) -> OutboxEntry | None:
-    """Return the task's outbox entry, if the task was canceled and has one."""
     if cause.state != TaskState.CANCELED:
         return None
     call = read_payload(cause.payload)
@@ -107,7 +101,7 @@ def _cause_of(entry: OutboxEntry, restored: RestoredEntries) -> Cause:
     is_canceled = entry.has_ended_canceled
     return Cause(
         option=ON_FAILURE,
-        # An entry can be resent and refused again. The time in the key gives each refusal a follower of its own.
+        # An entry can be resent and refused again, and each refusal gets a follow-up task of its own.
         key=f"failed:{reference}:{entry.updated_at.astimezone(UTC):%Y%m%d%H%M%S%f}",
         id=reference,
         handler=request["handler"],

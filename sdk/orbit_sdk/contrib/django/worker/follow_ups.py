@@ -1,7 +1,4 @@
-"""The job that enqueues a project's followers.
-
-A follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same ending.
-"""
+"""The job that enqueues a project's follow-up tasks. Their idempotency keys prevent duplicates."""
 
 import threading
 from collections.abc import Callable, Collection
@@ -24,11 +21,7 @@ IDLE_SECONDS = 1.0
 
 
 class FollowUps:
-    """Follows up the tasks of the backend `alias`, and those of `apps`. For `has_relay`, see `Followers`.
-
-    `names_with` returns the names of the tasks that have an option. It is called repeatedly, because the worker may
-    import more tasks.
-    """
+    """`names_with(option)` is called repeatedly, because the worker may import more tasks."""
 
     def __init__(
         self,
@@ -48,12 +41,10 @@ class FollowUps:
         self._settlements = Watcher(client, ON_SETTLED, partial(names_with, ON_SETTLED), follow, check_outbox_database)
 
     def run(self, stopping: threading.Event) -> None:
-        """Check for endings until `stopping` is set, unless another process has the job's lease."""
         while not self._abilities():
             if stopping.wait(IDLE_SECONDS):
                 return
-        # Processes share a lease only if their abilities are the same. Otherwise, during a deploy, a process with old
-        # code could keep the job from one that knows a new follower.
+        # Only processes with the same abilities share a lease, or old code could keep the job from new code.
         kind = f"on_settled:{destination_of(self._alias)}"
         with closing(Lease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
             poll(

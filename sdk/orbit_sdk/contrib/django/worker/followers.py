@@ -1,4 +1,4 @@
-"""Enqueues the follower of a project's Django task or App task."""
+"""Enqueues the follow-up task of a project's Django task or App task."""
 
 import logging
 from collections.abc import Collection
@@ -32,10 +32,8 @@ _log = logging.getLogger("orbit_sdk.settled")
 
 
 class Followers:
-    """Enqueues the followers of the tasks of the backend `alias`, and of `apps`.
-
-    `has_relay` says that a relay is known to send the outbox. An App's follower can then wait there if its queue is
-    full. Otherwise it might never leave the outbox, so only an App with `outbox=True` stores followers there.
+    """Without `has_relay`, an entry might never leave the outbox, so only an App with `outbox=True` stores any
+    there.
     """
 
     def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:
@@ -45,10 +43,10 @@ class Followers:
         self._has_relay = has_relay
 
     def follow(self, cause: Cause) -> bool:
-        """Enqueue the follower, unless the outbox has it. Return False if this code lacks the task that has ended."""
+        """Return False if this code lacks the task that has ended."""
         if entries.find(entries.reference_of(cause.key)) is not None:
             return True
-        with following(cause.key, cause.tags):  # This gives the follower the tenant of its cause.
+        with following(cause.key, cause.tags):
             return any(self._follow_app_task(app, cause) for app in self._apps) or self._follow_django_task(cause)
 
     def _follow_app_task(self, app: App, cause: Cause) -> bool:
@@ -56,9 +54,8 @@ class Followers:
         return of_apps.follow(app, submit, cause, may_pass=(DatabaseError,))
 
     def _submit_or_store(self, key: str, request: SubmitTask) -> None:
-        """Submit an App's follower. If Orbit has no room, store it in the outbox, so that it delays no later one."""
-        # Of debounced calls, the one that arrives last runs. A direct submission could overtake an earlier call in the
-        # outbox, so all go through the outbox.
+        """If Orbit has no room, store the follow-up task in the outbox, so that it delays no later one."""
+        # A direct submission could overtake an earlier debounced call in the outbox, which would then replace it.
         if request.debounce is not None:
             self._store(key, request)
             return
@@ -92,20 +89,18 @@ def _enqueue(cause: Cause, task: DjangoTask, follower: OrbitTask) -> None:
     if call is None:
         _log.error("The %s task of task %s is skipped: its arguments are erased or invalid.", cause.option, cause.id)
         return
-    # First build the follower's arguments in their stored form, where a value that JSON lacks is text with a mark.
+    # The arguments are built in their stored form, and then converted to the follow-up task's annotated types.
     args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
     result = cause.result
-    # The result's Decimals become plain numbers, unless the follower's annotation declares them.
+    # The result's Decimals become plain numbers, unless the annotation declares them.
     if not types_of(follower).declares_decimals_of(result, "result"):
         result = decode(encode_text(result))
     cause = cause._replace(id=call.reference or cause.id, result=stored(result, "result", decimals_are_json=False))
     kwargs = follower_kwargs(cause, task_signature(task), task_signature(follower), args, kwargs)
-    # Then convert the marked values to the types in the follower's annotations, as a caller would pass them.
     args, kwargs = types_of(follower).readable_arguments(args, kwargs)
-    # `sensitive=None` keeps the follower's own option, whereas False would turn it off.
+    # `sensitive=None` keeps the task's own option, whereas False would turn it off.
     follower = follower.using(key=cause.key, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
     with (
-        # Nobody would see a TypeError here. With wrong arguments, the follower fails instead and can be replayed.
         unchecked_arguments(),
         suppress(entries.OutboxConflict),  # Another version of the code has just enqueued it.
     ):

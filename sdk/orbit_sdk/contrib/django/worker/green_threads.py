@@ -1,18 +1,16 @@
-"""Detects the monkey patches of gevent and eventlet, so that the operator can be told about them.
-
-They can crash or block a worker in ways that do not point to the cause.
+"""Detects the monkey patches of gevent and eventlet, which can crash or block a worker without pointing to the
+cause.
 """
 
 import sys
 
 # Each library answers only for names that it knows, and they name threads differently.
 _MODULES = ("thread", "threading", "socket", "select", "subprocess", "os")
-# For each library, the module and the name of its function that says whether a module is patched.
 _QUERIES = {"gevent": ("gevent.monkey", "is_module_patched"), "eventlet": ("eventlet.patcher", "is_monkey_patched")}
 
 
 def patching_notice() -> str:
-    """Return a warning if the process is patched, or else an empty string. Some patches work, so none is refused."""
+    """Some patches work, so none is refused."""
     for library, (module, function) in _QUERIES.items():
         is_patched = getattr(sys.modules.get(module), function, None)
         if is_patched is not None and any(map(is_patched, _MODULES)):

@@ -1,8 +1,7 @@
 """Runs tasks that use Orbit's context, middleware or `atomic` under Django's ImmediateBackend.
 
-Django's backend just calls the function, so steps, children and signals would not work in a project's tests. Here, each
-`enqueue()` of such a task gets an in-memory Orbit of its own, and runs the task and its children before it returns.
-Sleeps take no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()` sends it.
+Each `enqueue()` gets an in-memory Orbit of its own, and runs the task and its children before it returns. Sleeps take
+no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()` sends it.
 """
 
 import secrets
@@ -66,7 +65,6 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         return self
 
     def attach(self, orbit: _ImmediateOrbit) -> None:
-        """Send cancels and signals to the Orbit that has the task."""
         object.__setattr__(self, "_orbit", orbit)
 
     def _control(self) -> Control:
@@ -80,7 +78,7 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
 
 
 class _ResumingControl(DirectControl):
-    """Cancels or signals a task in the in-memory Orbit, and then lets it continue, because no worker would."""
+    """Lets a task continue after a cancel or signal, because no worker would."""
 
     def __init__(self, orbit: _ImmediateOrbit, task_id: str) -> None:
         super().__init__(orbit, task_id)
@@ -97,7 +95,7 @@ class _ResumingControl(DirectControl):
 
 
 class _FinishedControl:
-    """Answers cancels and signals for a task that Django itself ran, which has ended when `enqueue()` returns."""
+    """Answers for a task that Django itself ran, which has ended when `enqueue()` returns."""
 
     def cancel(self, reason: str | None, *, children: bool | None) -> None:
         if not children:
@@ -119,7 +117,7 @@ class _FinishedControl:
 def enqueue(
     backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
-    """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
+    """A call that a workflow repeats gets its first result."""
     backend.validate_task(task)
     results = _workflow_results.get()
     key = workflow_calls.next_key(task.module_path, (args, kwargs))
@@ -149,7 +147,6 @@ def _run_call(
 
 
 def _run_in_memory(backend: ImmediateBackend, task: DjangoTask, result: ImmediateResult, tags: tuple[str, ...]) -> None:
-    """Submit the task to a new in-memory Orbit, and run it as far as it can go. This updates `result`."""
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
     submission = SubmitTask(task.queue_name, task.module_path, payload, tags=tags)
@@ -195,7 +192,6 @@ class _ImmediateOrbit(SimulatedOrbit):
         self.add(root.task)
 
     def add(self, task: DjangoTask | AppTask[..., Any]) -> None:
-        """Make a Django task or an App task runnable."""
         if isinstance(task, AppTask):
             name, version, function = task.name, task.version, task.handler()
         else:
@@ -204,7 +200,6 @@ class _ImmediateOrbit(SimulatedOrbit):
             self._handlers.add(function, name=name, version=version)
 
     def run_root(self) -> None:
-        """Run the enqueued task as far as it can go, and update its result."""
         self.run_until_idle()
         result = self._root
         row = self.get_task(result.metadata["task_id"])
@@ -229,7 +224,6 @@ class _ImmediateOrbit(SimulatedOrbit):
         return _Publisher(self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
-        """Run one attempt, without retries or a deadline."""
         task.retry = {"mode": "NEVER", "max_attempts": 1}
         task.deadline_at = None  # Skipped sleeps must not expire it.
         if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
@@ -250,7 +244,6 @@ class _ImmediateOrbit(SimulatedOrbit):
         super()._finish(task, report)
 
     def _run_django_task(self, task: DjangoTask, ctx: Context, payload: Any) -> Any:
-        """Run an attempt of the root or of a child, as the handler of a Django task."""
         task_id = ctx.task.task_id
         if task_id == self._root.metadata["task_id"]:
             result = self._root
@@ -274,8 +267,6 @@ class _ImmediateOrbit(SimulatedOrbit):
 
 
 class _Publisher(ChildPublisher):
-    """Makes each child task runnable in the in-memory Orbit when its parent publishes it."""
-
     def __init__(self, orbit: _ImmediateOrbit) -> None:
         super().__init__(orbit.credentials, client=orbit)
         self._orbit = orbit
@@ -285,7 +276,7 @@ class _Publisher(ChildPublisher):
 
 
 def _waits_only_for_time(row: TaskRow) -> bool:
-    """Return whether moving the clock forward would wake the task. A wait for a signal is never skipped."""
+    """A wait for a signal is never skipped."""
     wait = row.wait or {}
     if row.state is not TaskState.SCHEDULED or "signals" in wait:
         return False

@@ -29,10 +29,7 @@ class TaskLibrary(Protocol):
         """The options of the library's tasks."""
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
-        """Return a context for the life of a process with a worker.
-
-        It is entered before Orbit starts any thread, so the library may fork there.
-        """
+        """Return a context for the life of a worker's process. No thread runs yet, so the library may fork there."""
 
     def set_up_supervisor(self) -> None:
         """Prepare a process that only supervises workers."""
@@ -52,10 +49,9 @@ class TaskLibrary(Protocol):
         """Do what `follow` would have done. `--burst` calls this instead."""
 
     def wait_for_polls(self, client: OrbitClient) -> None:
-        """Wait for tasks that poll for the end of others, such as those of Celery's chords, before `--burst` exits."""
+        """Wait for tasks that poll for the end of others, as Celery's chords do, before `--burst` exits."""
 
 
 def libraries_of(alias: str) -> list[TaskLibrary]:
-    """Return the libraries that the installed apps add to the backend `alias`. Raises ConfigError."""
     found = [app.orbit_library(alias) for app in apps.get_app_configs() if hasattr(app, "orbit_library")]
     return [library for library in found if library is not None]

@@ -1,7 +1,5 @@
-"""Lets a project's tests run tasks with Orbit's options on Django's own backends.
-
-Django's ImmediateBackend and DummyBackend know neither those options nor typed arguments, such as dates and
-dataclasses. `patch_test_backends` therefore replaces their task class and their `enqueue`.
+"""Makes Django's ImmediateBackend and DummyBackend accept Orbit's options and typed arguments, for a project's
+tests.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +22,6 @@ _immediate_task: ContextVar[DjangoTask | None] = ContextVar("orbit_immediate_tas
 
 
 def patch_test_backends() -> None:
-    """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
     if ImmediateBackend.task_class is OrbitTask:
         return
     check_django()
@@ -38,7 +35,6 @@ def patch_test_backends() -> None:
 def _enqueue_immediately(
     self: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> TaskResult:
-    """Replace `ImmediateBackend.enqueue`, and note the task for `_converted`."""
     # Imported on first use, so that only projects which use this backend load the simulation.
     from orbit_sdk.contrib.django.worker import immediate
 
@@ -67,7 +63,6 @@ def _enqueue_in_dummy(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> TaskResult:
-    """Wrap `DummyBackend.enqueue`, so that it takes typed arguments and its results show them."""
     call = encoded(task, Call(list(args), dict(kwargs), task.priority))
     result = enqueue(self, task, call.args, call.kwargs)
     # The backend keeps one result and returns a copy, so the arguments are converted back in both.

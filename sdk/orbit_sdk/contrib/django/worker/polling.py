@@ -14,7 +14,6 @@ from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
-# The pauses before the next check.
 FAILURE_SECONDS = 5.0  # after an error
 STANDBY_SECONDS = 1.0  # while another process holds the job's lease
 DENIED_SECONDS = 300.0  # after Orbit has denied permission
@@ -28,17 +27,12 @@ def poll(
     release: Callable[[], None] = release_connections,
     shares_connection: bool = False,
 ) -> None:
-    """Call `check` until `stopping` is set. It returns the seconds to wait before the next call.
-
-    `purpose` completes the log message "This worker cannot …". `shares_connection` runs the checks on `job_connection`,
-    which jobs take turns with.
-    """
+    """Call `check`, which returns the seconds until its next call. `purpose` completes "This worker cannot …"."""
     guard_connections()
     pause = 0.0
     last_error_type: type[Exception] | None = None
     while not stopping.wait(pause):
-        # After a failure, the check uses a connection of its own. It may need a longer time limit for its statements,
-        # which the other jobs would reset on the shared connection.
+        # After a failure, the check may need a longer time limit, which other jobs would reset on a shared connection.
         borrows_connection = shares_connection and last_error_type is None
         try:
             with job_connection.borrowed() if borrows_connection else nullcontext(), own_statements():
@@ -62,7 +56,7 @@ def poll(
 
 
 def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
-    """Call `check` unless another process holds `lease`. Return the seconds to wait, as a check for `poll` does."""
+    """Call `check` unless another process holds `lease`, and return the seconds to wait."""
     # A standby reads the lease every time, to see whether it is free.
     lease.refresh(at_once=lease.is_standby)
     if lease.is_standby:

@@ -14,7 +14,7 @@ _log = logging.getLogger("orbit_sdk.tasks")
 
 
 def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """Create or update each queue, and report what changes. Safe to repeat, and to run in several processes."""
+    """This is safe to repeat, and to run in several processes."""
     queue_by_name: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:
@@ -22,7 +22,7 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
                 queue_by_name = {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
             queue = queue_by_name.get(name) or _create(client, name, limits)
             changes = _update(client, queue, limits)
-        # This is no error: a worker with a restricted credential may use the same settings as others, which apply them.
+        # This is no error, because a worker with a restricted credential may share its settings with others.
         except PermissionDenied:
             needed = "queues:read, queues:manage and access to that queue"
             report(f"this worker cannot apply QUEUE_LIMITS[{name!r}], because its credential needs {needed}")
@@ -32,7 +32,7 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
 
 
 def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """Report the limits of queues that the project does not declare. They stay: an operator may have set them."""
+    """The limits of undeclared queues stay, because an operator may have set them."""
     try:
         unlisted_queues = [
             queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared
@@ -59,7 +59,6 @@ def _create(client: OrbitClient, name: str, limits: Limits) -> Queue:
 
 
 def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
-    """Give the queue these limits, and return a description of each change."""
     while True:
         changes = {name: limit for name, limit in limits.items() if getattr(queue, name) != limit}
         if not changes:

@@ -1,13 +1,8 @@
-"""Deletes the completion records of tasks that can no longer run.
+"""Deletes the completion records of tasks that can no longer run or be replayed.
 
-A record keeps another attempt or a replay from repeating atomic work, so it is needed as long as either may run.
-
-It has its task's queue and handler, but not its ID. So Orbit is asked whether it has any task of that queue and handler
-that is older than the record, as the record's own task would be. If there is none, Orbit has deleted that task. Its
-replays are then gone too, because Orbit keeps a task as long as any of its replays.
-
-Restoring a backup from within the retention period cannot make the task run again either, because every such backup
-shows it as ended.
+A record lacks its task's ID, so Orbit is asked for any older task of its queue and handler. If there is none, Orbit has
+deleted the task, which it keeps as long as any of its replays. Every backup from within the retention period shows the
+task as ended.
 """
 
 import threading
@@ -35,8 +30,7 @@ CHECK_SECONDS = 600.0
 LEASE_SECONDS = 1.5 * CHECK_SECONDS
 REVISIT_SECONDS = 12 * 3600  # between two checks while old records must stay, because each check reads them all
 BATCH_SIZE = 500
-# Younger records always stay. After a restore, Orbit lacks the latest tasks until they are submitted again, so their
-# records would look obsolete.
+# After a restore, Orbit lacks the latest tasks until they are submitted again, so young records would look obsolete.
 AGE_MIN = timedelta(days=90)
 CLOCK_MARGIN = timedelta(days=1)  # for a difference between the project's clock and Orbit's
 
@@ -44,7 +38,7 @@ CLOCK_MARGIN = timedelta(days=1)  # for a difference between the project's clock
 class RecordPruner:
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
-        self._revisit_at = 0.0  # by the monotonic clock
+        self._revisit_at = 0.0
 
     def run(self, stopping: threading.Event) -> None:
         if stopping.wait(CHECK_SECONDS):
@@ -58,7 +52,6 @@ class RecordPruner:
             poll(stopping, check_if_holding_lease, "delete old completion records")
 
     def check(self, stopping: threading.Event) -> float:
-        """Delete the obsolete records if that is due, and return the seconds until the next check."""
         if time.monotonic() >= self._revisit_at:
             for _ in self.delete_batches():
                 if stopping.is_set():
@@ -66,7 +59,6 @@ class RecordPruner:
         return CHECK_SECONDS
 
     def _lease_name(self) -> str:
-        """Return a name that the processes with the same Orbit and databases share, so that only one of them prunes."""
         return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
@@ -77,10 +69,7 @@ class RecordPruner:
                 yield from self._delete(old_records.filter(queue_id=queue_id, handler=handler), queue_id, handler)
 
     def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
-        """Delete the old records of one queue and handler, oldest first, and yield the size of each batch.
-
-        It stops at the first batch in which a record may still belong to a task in Orbit.
-        """
+        """Stop at the first batch in which a record may still belong to a task in Orbit."""
         while True:
             batch = dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE])
             if not batch:
@@ -105,7 +94,7 @@ def _written_databases() -> list[str]:
     if router.allow_migrate_model(DEFAULT_DB_ALIAS, CompletionRecord):
         aliases.add(DEFAULT_DB_ALIAS)
     for project in map(ProjectTasks, orbit_backends()):
-        # The option `atomic` can be the alias of a database. Its other values (True, False, None) drop out below.
+        # `atomic` can be the alias of a database. Its other values drop out below.
         aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
         aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
         aliases.update(options.atomic for library in project.libraries for options in library.options)

@@ -1,8 +1,6 @@
 """Finds the outbox entries whose refusal or cancel may have been handled before a restore from a backup.
 
-If an entry is older than the last *recovery* (a run of `orbit_recover`), its followers may have run already, and the
-restore may have erased the record of that. They are therefore submitted with a restore token, which is the time of that
-recovery in microseconds (see `orbit_sdk.tasks.restore_tokens`).
+If an entry is older than the last recovery, its follow-up tasks get the time of that recovery as their restore token.
 """
 
 from datetime import UTC, datetime
@@ -15,13 +13,12 @@ from orbit_sdk.encoding.wire import Answer, get
 
 
 class RestoredEntries:
-    """Chooses restore tokens. It asks Orbit about its last recovery only once, so use a new instance for each batch."""
+    """This asks Orbit about its last recovery only once, so use a new instance for each batch."""
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
 
     def token_of(self, request: str, created_at: datetime) -> str | None:
-        """Return the `restore_token` for the tasks that follow an entry's refusal or cancel, if they need one."""
         token = self._last_recovery
         if token is None:
             return None

@@ -1,4 +1,4 @@
-"""Collects the schedules of a Django project's tasks. *Plan* is the server's word for a schedule."""
+"""Collects the schedules of a Django project's tasks."""
 
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -28,13 +28,12 @@ from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan, task_name_in_error
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
-    """Return the job that keeps Orbit's schedules the same as those in the project's code. Raises ConfigError."""
     find = partial(find_schedules, project, client.credentials.policy)
     return ScheduleSync(client.credentials, _source(project), find, _tasks(project, client.credentials.policy))
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
-    """Return the schedules of the backend's tasks. Those of the project's Apps belong to the first Orbit backend."""
+    """The schedules of the project's Apps belong to the first Orbit backend."""
     timezone = settings.TIME_ZONE or "UTC"
     schedules: list[TaskPlan] = []
     for path, task in project.tasks.items():
@@ -54,7 +53,6 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPla
 
 
 def _tasks(project: ProjectTasks, policy: Policy | None) -> list[DeclaredTask]:
-    """Return every task, whether or not it has a schedule."""
     tasks = []
     for path, task in project.tasks.items():
         options, run_of = options_of(task, project.backend), partial(_run_of, project, task, policy)
@@ -65,7 +63,6 @@ def _tasks(project: ProjectTasks, policy: Policy | None) -> list[DeclaredTask]:
 
 
 def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stored: Mapping[str, Any]) -> SubmitTask:
-    """Build the submission for the arguments and the tenant of a plan's stored task. Raises ConfigError."""
     call = read_payload(stored["payload"])
     if call is None:
         raise ConfigError(EXPECTED)
@@ -78,11 +75,7 @@ def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stor
 
 
 def _source(project: ProjectTasks) -> str:
-    """Return the name that marks schedules in Orbit as this project's.
-
-    The default uses only the top-level package of the settings, so that `shop.settings.web` and `.worker` are one
-    project.
-    """
+    """The default name uses only the top-level package, so that `shop.settings.web` and `.worker` are one project."""
     package = (settings.SETTINGS_MODULE or "django").partition(".")[0]
     source = project.backend.options.get("SCHEDULE_SOURCE", f"{package}:{project.backend.alias}")
     return checked_name(source, "SCHEDULE_SOURCE")

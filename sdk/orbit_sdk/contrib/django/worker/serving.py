@@ -1,7 +1,4 @@
-"""Assembles what `manage.py orbit` runs: the worker, and the jobs that run once per command.
-
-Each process that runs tasks does so inside `ProjectService.serving` and, usually, `discovering_tasks`.
-"""
+"""Assembles what `manage.py orbit` runs: the worker, and the jobs that run once per command."""
 
 import math
 import time
@@ -44,10 +41,7 @@ T = TypeVar("T")
 
 
 class ProjectService:
-    """Builds the worker and the background jobs for the backend `alias`, and connects to its Orbit.
-
-    `warn` receives messages for the operator. Close `client` after use. Raises ConfigError.
-    """
+    """`warn` receives messages for the operator. Close `client` after use."""
 
     def __init__(self, alias: str, warn: Callable[[str], None], libraries: list[TaskLibrary] | None = None) -> None:
         self._alias = alias
@@ -61,10 +55,7 @@ class ProjectService:
         make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
-        """Warn if the backend's POLICY option is not the namespace's policy.
-
-        The backend converts Django's priorities for that option, whichever policy the namespace has.
-        """
+        """The backend converts Django's priorities for its POLICY option, whichever policy the namespace has."""
         credentials, assumed = self.client.credentials, self._tasks.backend.policy
         if credentials.policy in (None, assumed):
             return
@@ -85,11 +76,7 @@ class ProjectService:
         is_saturated: Callable[[], bool] = lambda: False,
         is_draining: Callable[[], bool] = lambda: False,
     ) -> list[Job]:
-        """Return the jobs that need no worker. A supervisor runs them, so they continue while a worker is replaced.
-
-        `has_relay` says that this command sends the outbox. If several do, a lease chooses one. `is_saturated` returns
-        whether all of the worker's slots are busy, and `is_draining` whether the command is stopping.
-        """
+        """Return the jobs that need no worker. A supervisor runs them, so they continue while a worker is replaced."""
         jobs: list[Job] = [
             self._follow_ups(has_relay=has_relay).run,
             # Each of these two threads needs its own `AdminMail`.
@@ -108,13 +95,9 @@ class ProjectService:
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
-        """Return the `Burst` that ends the command once no work is left.
-
-        The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`,
-        whenever no task is left. It also sends the outbox.
-        """
+        """The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`."""
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
-        # These chores keep the libraries' own records up to date, so `Burst` also does them between tasks.
+        # `Burst` also does these between tasks.
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
         chores: list[Callable[[], object]] = [
             UnservedTasks(self.client, worker, self._alias).check_all,
@@ -141,7 +124,7 @@ class ProjectService:
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
     def may_relay(self) -> bool:
-        """Return whether the credential can submit tasks, and warn if not. Orbit would refuse the outbox entries."""
+        """Orbit would refuse the outbox's entries if the credential cannot submit tasks."""
         actions = self.client.credentials.actions  # empty if there is no credentials file
         if actions and "tasks:submit" not in actions:
             self._warn("this worker does not send the outbox, because its credential lacks tasks:submit")
@@ -151,10 +134,7 @@ class ProjectService:
     def create_worker(
         self, only_queues: Sequence[str], *, wait_seconds: float = math.inf, **options: Any
     ) -> ExtensibleWorker:
-        """Create a worker for `only_queues`, or for all queues if it is empty. Raises ConfigError.
-
-        This waits up to `wait_seconds` until Orbit is reachable, because a worker needs the ids of its queues.
-        """
+        """This waits up to `wait_seconds` for Orbit, because a worker needs the ids of its queues."""
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
 
         def create() -> ExtensibleWorker:
@@ -172,16 +152,12 @@ class ProjectService:
         return worker
 
     def apply_queue_limits(self, *, wait_seconds: float) -> None:
-        """Apply QUEUE_LIMITS, waiting up to `wait_seconds` until Orbit is reachable. Raises ConfigError."""
         declared = declared_limits(self._tasks.backend.options)
         self._once_reachable(partial(apply_limits, self.client, declared, self._warn), wait_seconds)
         report_unlisted_limits(self.client, declared, self._warn)
 
     def watch_failures(self, *, wait_seconds: float) -> None:
-        """Ask Orbit to record the failures of the tasks that have `on_failure`. Raises ConfigError.
-
-        The command calls this before it sends or runs a task, because an earlier failure would not be recorded.
-        """
+        """Call this before sending or running a task, because Orbit would not record an earlier failure."""
         self._once_reachable(self._follow_ups().failures.watch, wait_seconds)
         release_pooled_connections()
 
@@ -192,7 +168,7 @@ class ProjectService:
             try:
                 return call()
             except OrbitError as error:
-                # `outcome_unknown` is true if Orbit gave no usable answer. Any other error would only be repeated.
+                # Only the lack of a usable answer is worth a retry.
                 if not error.outcome_unknown or time.monotonic() >= gives_up_at:
                     raise
                 if not has_warned:
@@ -201,16 +177,12 @@ class ProjectService:
                 time.sleep(CONNECT_SECONDS)
 
     def _checked_queues(self, queues: Sequence[str]) -> list[str]:
-        """Return the names given with `--queue`, without duplicates.
-
-        Raises ConfigError for a name that neither the project nor Orbit knows, because a worker would create that queue
-        and stay idle.
-        """
+        """Refuse a name that neither the project nor Orbit knows, because a worker would create it and stay idle."""
         declared_queues = self._tasks.queues or ["default"]
         for name in queues:
             if name in declared_queues:
                 continue
-            # Look the name up with separate credentials, because a lookup through `self.client` would create the queue.
+            # A lookup through `self.client` would create the queue.
             lookup_credentials = with_queue_lookup(connection.find_credentials(self._tasks.backend.options))
             try:
                 lookup_credentials.queue_id(name)
@@ -224,7 +196,6 @@ class ProjectService:
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, *, is_burst: bool = False) -> Iterator[None]:
-        """Set up the libraries for the run of `worker` in this process."""
         with ExitStack() as stack:
             for library in self._tasks.libraries:
                 stack.enter_context(library.serving(worker, self.client))
@@ -236,6 +207,5 @@ class ProjectService:
 
     @contextmanager
     def discovering_tasks(self, worker: ExtensibleWorker) -> Iterator[None]:
-        """During the block, look for READY tasks whose function or queue `worker` lacks, and add those to it."""
         with in_background(UnservedTasks(self.client, worker, self._alias).run, on_failure=worker.drain):
             yield

@@ -1,7 +1,6 @@
 """Lets a step of a Django task return what the task itself can return, and the results of `enqueue()`.
 
-Such a `TaskResult` is not recorded whole, because its arguments may be sensitive, and its state changes between
-attempts. It is replaced by a *reference*, which here means `{_MARK: {"id": …, "task": …, "backend": …}}`.
+Only a reference to a result is recorded, because its arguments may be sensitive, and its state changes.
 """
 
 from collections.abc import Mapping
@@ -18,13 +17,12 @@ from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.step_values import StepValues, invalid_result
 
 _MARK = "$orbit.result"
-# The results of backends that cannot fetch one again, such as ImmediateBackend, by ID. They are kept in this process.
+# The results of backends that cannot fetch one again, such as ImmediateBackend.
 _unreadable: dict[str, compat.TaskResult] = {}
 
 
 class DjangoStepValues(StepValues):
     def store(self, value: object) -> object:
-        # `normalized` applies Django's own conversions, such as that of any sequence to a list.
         return normalized(super().store(self._with_references(value, depth=1)))
 
     def restore(self, recorded: Any) -> object:

@@ -28,14 +28,11 @@ if TYPE_CHECKING:
     from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.tasks")
-_failed_imports: set[str] = set()  # the handlers whose failed import has been logged
+_failed_imports: set[str] = set()
 
 
 class ProjectTasks:
-    """Collects the Apps and the tasks of the backend `alias` that the installed apps' `tasks` modules define.
-
-    Raises ConfigError if the backend is not an OrbitBackend.
-    """
+    """Collects the Apps and the tasks of the backend `alias` from the installed apps' `tasks` modules."""
 
     def __init__(self, alias: str = "default", libraries: list[TaskLibrary] | None = None) -> None:
         self.backend = orbit_backend(alias)
@@ -51,7 +48,6 @@ class ProjectTasks:
 
     @property
     def apps(self) -> list[App]:
-        """The Apps that the modules with tasks define or import."""
         return list(self._apps.values())
 
     @property
@@ -79,13 +75,12 @@ class ProjectTasks:
         ]
 
     def _options_of(self, name: str, task: DjangoTask) -> TaskOptions:
-        """Return a task's options from a cache, because an idle worker asks for those of every task each second."""
+        """Options are cached, because an idle worker asks for those of every task each second."""
         if name not in self._options or self._options[name][0] is not task:
             self._options[name] = (task, options_of(task, self.backend))
         return self._options[name][1]
 
     def register(self, handlers: Handlers) -> None:
-        """Add every task to `handlers`. Raises ConfigError."""
         register(handlers, self.backend.alias)
         for app in self._apps.values():
             app.register(handlers)
@@ -95,10 +90,7 @@ class ProjectTasks:
 
 
 def discover(alias: str) -> dict[str, DjangoTask]:
-    """Import the `tasks` modules of the installed apps, and return the backend's tasks by module path.
-
-    Raises ConfigError if the backend is not an OrbitBackend.
-    """
+    """Import the `tasks` modules of the installed apps, and return the backend's tasks by module path."""
     orbit_backend(alias)  # only checks the alias
     autodiscover_modules("tasks")
     return {path: task for (task_alias, path), task in OrbitBackend.known_tasks.copy().items() if task_alias == alias}
@@ -132,10 +124,7 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
 
 
 def project_task(row: rows.Task) -> DjangoTask | None:
-    """Return the Django task that `row` calls, or None.
-
-    Any client can submit any handler name, so a module is imported only if the project's own outbox names it.
-    """
+    """Any client can submit any handler name, so a module is imported only if the project's own outbox names it."""
     task = loaded_task(row.handler)
     if task is None and outbox_entry(row) is not None:
         try:
@@ -148,7 +137,6 @@ def project_task(row: rows.Task) -> DjangoTask | None:
 
 
 def loaded_task(path: str) -> DjangoTask | None:
-    """Return the Django task with this module path if its module is already imported, or None."""
     module, _, name = path.rpartition(".")
     task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     return task if isinstance(task, Task) else declared_task(path)
@@ -169,7 +157,6 @@ def outbox_entry(row: rows.Task) -> OutboxEntry | None:
 
 
 def orbit_backend(alias: str) -> OrbitBackend:
-    """Return the backend of an alias in TASKS. Raises ConfigError if it is not an OrbitBackend."""
     backend = task_backends[alias]
     if not isinstance(backend, OrbitBackend):
         raise ConfigError(f"TASKS[{alias!r}] is not an OrbitBackend")

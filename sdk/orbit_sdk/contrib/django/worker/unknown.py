@@ -16,10 +16,7 @@ CHECK_SECONDS = 10.0
 
 
 class UnknownTasks:
-    """A background job that logs each UNKNOWN attempt once per process.
-
-    It lists the tasks that are UNKNOWN now, so a new process does not report those that have been reconciled.
-    """
+    """A job that logs each attempt that is UNKNOWN now, once per process."""
 
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
@@ -32,7 +29,6 @@ class UnknownTasks:
         poll(stopping, self.check, "report UNKNOWN tasks")
 
     def check(self) -> float:
-        """Log the tasks that are new since the last check, and return the seconds until the next one."""
         unknown = self._client.list_tasks(states=[TaskState.UNKNOWN], page_size=200)
         task_by_attempt = {(task.task_id, task.attempts): task for task in unknown}
         self._logged.intersection_update(task_by_attempt)
@@ -51,10 +47,7 @@ class UnknownTasks:
         return CHECK_SECONDS
 
     def _import_module_of(self, task_id: str) -> None:
-        """Import the module that defines a task, if the task is the project's own.
-
-        The job that enqueues its `on_settled` task is idle until some imported task has that option.
-        """
+        """The job that enqueues `on_settled` tasks is idle until some imported task has that option."""
         project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:

@@ -1,13 +1,8 @@
 """Finds READY tasks whose function or queue the worker did not know at its start, and runs or reports them.
 
-A task from a module that the worker has not imported, or in an undeclared queue, is *unserved*, and would stay READY
-for ever. So a job does this:
-
-1. It asks Orbit which handlers have READY tasks. Usually the worker serves them all, and the check ends there.
-2. It reads the READY tasks, the *backlog*, and examines a few of each unserved *kind* (handler, version and queue).
-3. It *adopts* a task that this project has enqueued: it registers the function, and reconnects to announce the queue.
-   The project's outbox is the proof, because any client of Orbit can submit any handler name.
-4. It warns about any other task that no worker can run.
+If Orbit lists such an *unserved* handler, a job reads the READY tasks, the *backlog*, and examines a few of each
+unserved kind. It *adopts* a task that this project has enqueued: it registers the function, and reconnects to announce
+the queue. The outbox is the proof, because any client can submit any handler name.
 """
 
 import logging
@@ -41,7 +36,7 @@ from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 10.0
-CONNECT_SECONDS = 0.2  # between two checks while the worker is not connected
+CONNECT_SECONDS = 0.2
 PAGE_SIZE = 200
 TASKS_PER_CHECK = 1000  # A longer backlog is read over several checks.
 # More than one is examined, because the first may be another client's, and the next one the project's own.
@@ -68,27 +63,22 @@ class _Handler(Model):
 
 @dataclass(frozen=True)
 class _ReadyHandlers(Model):
-    """The handlers of one queue's READY tasks, as `/v1/ready-handlers` lists them."""
-
     queue_id: str
     handlers: tuple[_Handler, ...]
 
 
 class UnservedTasks:
-    """Adds to `worker` the Django tasks and queues that the project's own outbox names."""
-
     def __init__(self, client: OrbitClient, worker: ExtensibleWorker, alias: str) -> None:
         self._client = client
         self._worker = worker
         self._alias = alias
         self._libraries = {library.version: library for library in libraries_of(alias)}
-        # One pass over the backlog can take several checks. This is the unread rest, or None between two passes.
+        # The unread rest of a pass over the backlog, or None between two passes.
         self._backlog: Iterator[TaskSummary] | None = None
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
         self._reported: set[str] = set()  # the ids of sampled tasks that no worker can run; they are examined once
         self._reported_kinds: set[_Kind] = set()
-        # This object enqueues the followers of adopted tasks, because the usual job may run in a supervisor, which has
-        # not imported them.
+        # The usual job for follow-up tasks may run in a supervisor, which has not imported the adopted tasks.
         self._names: dict[str, set[str]] = {"on_failure": set(), "on_settled": set()}
         self._follow_ups = FollowUps(client, alias, self._names.__getitem__)
 
@@ -96,7 +86,6 @@ class UnservedTasks:
         poll(stopping, self.check, "look for tasks that no worker serves")
 
     def check(self) -> float:
-        """Examine the next part of the backlog, and return the seconds until the next check."""
         if not self._worker.connected:
             return CONNECT_SECONDS
         self._check_next()
@@ -104,10 +93,7 @@ class UnservedTasks:
         return CHECK_SECONDS
 
     def check_all(self) -> None:
-        """Examine the whole backlog, for `--burst`.
-
-        Unlike `check`, it does not wait for the worker to connect, because a supervisor's worker object never does.
-        """
+        """For `--burst`. This does not wait for a connection, because a supervisor's worker object never has one."""
         self._check_next()
         while self._backlog is not None:
             self._check_next()
@@ -115,10 +101,7 @@ class UnservedTasks:
         self._adopt_active_library_queues()
 
     def _adopt_active_library_queues(self) -> None:
-        """Make the worker serve each queue in which a library has running or postponed tasks.
-
-        The backlog does not show such a queue if another process has adopted it first, and has taken its READY tasks.
-        """
+        """The backlog does not show such a queue if another process has taken its READY tasks."""
         for library in self._libraries.values():
             for queue_id in library.active_queue_ids(self._client):
                 if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
@@ -136,7 +119,6 @@ class UnservedTasks:
                     self._examine(task_with_payload(self._client, summary.task_id), kind)
 
     def _next_tasks(self) -> list[TaskSummary]:
-        """Return the next READY tasks of the current pass over the backlog, or begin a new pass."""
         backlog, self._backlog = self._backlog, None  # After an error, the next check starts a new pass.
         if backlog is None:
             # Forget the reported tasks that the last pass did not sample again, so that the set stays small.
@@ -151,7 +133,7 @@ class UnservedTasks:
         return tasks
 
     def _may_find_any(self) -> bool:
-        """Return whether some READY task may be unserved. This is much cheaper than listing the tasks."""
+        """This is much cheaper than listing the tasks."""
         return any(self._is_unserved(*kind) for kind in self._ready_kinds())
 
     def _ready_kinds(self) -> Iterator[_Kind]:
@@ -165,13 +147,11 @@ class UnservedTasks:
             current_page = self._client.call(current_page.next_call)
 
     def _is_unserved(self, name: str, version: str, queue_id: str) -> bool:
-        """Return whether the worker lacks this handler or queue, although it may serve the queue."""
         handler = self._worker.handlers.get(name, version) or built_in_handler(name, version)
         is_served = handler is not None and queue_id in self._worker.queue_ids
         return not is_served and self._worker.may_serve(queue_id)
 
     def _examine(self, row: Task, kind: _Kind) -> None:
-        """Adopt an unserved task if it is the project's own. Otherwise, warn if no worker can run it."""
         library = self._libraries.get(row.handler_version)
         advice = _ADVICE if library is None else library.advice
         # `outbox_entry` queries the project's database only if this is a Django task.
@@ -180,8 +160,8 @@ class UnservedTasks:
         entry = outbox_entry(row)
         if entry is not None and not entry.task_id:
             return  # The relay has not stored the task's ID in the entry yet. A later pass examines the task again.
-        # `outbox_entry` finds the entry by an ID in the payload, which another client could copy. So the entry must
-        # have been sent as this task. A replay is the exception: it is a new task with its original's payload.
+        # Another client could copy the ID in the payload, so the entry must have been sent as this task, unless that is
+        # a replay.
         is_enqueued = entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None)
         try:
             if is_enqueued or self._is_own_child(row):
@@ -206,10 +186,7 @@ class UnservedTasks:
             _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice, removal)
 
     def _is_own_child(self, row: Task) -> bool:
-        """Return whether `row` is a Django task of the project, and this worker has its parent's handler.
-
-        A parent submits its children directly to Orbit, so no outbox entry shows that they are the project's own.
-        """
+        """A parent submits its children directly, so no outbox entry shows that they are the project's own."""
         if row.parent_task_id is None or not is_payload(row.payload) or loaded_task(row.handler) is None:
             return False
         try:
@@ -219,7 +196,6 @@ class UnservedTasks:
         return self._worker.handlers.get(parent.handler, parent.handler_version) is not None
 
     def _adopt(self, row: Task) -> None:
-        """Serve the handler and the queue of `row`. Raises ConfigError."""
         task, queue = project_task(row), self._queue_name(row)
         if task is None:
             advice = "Deploy the code that defines it, or add this name to the aliases of the renamed task"
@@ -242,12 +218,8 @@ class UnservedTasks:
         _log.warning(message, row.handler, queue)
 
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
-        """Return whether this worker's backend should run the task, among the aliases that share this Orbit.
-
-        Normally, that is the backend for which the task was declared. If only others accept the queue, the caller must
-        have chosen one with `using(backend=…)`, and any of them may run the task.
-        """
-        accepting = []  # the aliases that accept the queue; one that lists no queues accepts all
+        """A task normally belongs to its declared backend. If only others accept the queue, any of them may run it."""
+        accepting = []  # A backend that lists no queues accepts all.
         for alias, backend in orbit_backends().items():
             shares_orbit = destination_of(alias) == destination_of(self._alias)
             if shares_orbit and (not backend.queues or queue in backend.queues):

@@ -1,4 +1,4 @@
-"""Finds the project's Orbit server (`connection.py`), or runs one (`development.py` and `production.py`).
+"""Finds the project's Orbit server, or runs one.
 
 With the option NODE, a project has production servers of its own. They are *embedded* if each `manage.py orbit` runs
 one. If nothing names a server and DEBUG is on, that command runs the *development server* in the folder `.orbit`.
@@ -12,5 +12,5 @@ one. If nothing names a server and DEBUG is on, that command runs the *developme
   *login key* that the server knows too.
 
 In names, "node" means a server. As arguments, `node` is the parsed NODE, `alias` names a backend in TASKS, `options`
-are its OPTIONS, and `using` names a database.
+are its OPTIONS, and `using` names a database. Faults in the setup raise ConfigError.
 """

@@ -48,10 +48,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.compatibility, deploy=True)
 def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the server cannot start with the libraries that are installed.
-
-    This runs only with `--deploy`, because importing the server's libraries would delay every management command.
-    """
+    """This runs only with `--deploy`, because importing the server's libraries would delay every command."""
     for alias, backend in orbit_backends().items():
         with suppress(ConfigError):  # `check_nodes` reports these errors, and also a server of another version.
             require_platform()
@@ -65,12 +62,11 @@ def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMes
 
 
 def _version_of(node: NodeOptions) -> str:
-    """Return the server's version. One in the project's own environment is taken to have that of the SDK."""
     return server_version(node.python) if node.python else VERSION
 
 
 def _is_development() -> bool:
-    """Return whether DEBUG is on. Django's test runner turns it off, but not in the settings module."""
+    """Django's test runner turns DEBUG off, but not in the settings module."""
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
     return bool(settings.DEBUG or getattr(module, "DEBUG", False))
 

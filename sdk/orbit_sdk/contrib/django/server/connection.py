@@ -1,11 +1,4 @@
-"""Finds a Django project's Orbit server, and the credentials for it.
-
-The first of these that applies decides:
-
-1. The backend's OPTIONS: NODE, CLIENT, or URL and CREDENTIALS_FILE.
-2. The environment: a credentials file or a token, and a URL.
-3. With DEBUG, the development server.
-"""
+"""Finds a project's credentials: in the backend's OPTIONS, the environment, or with DEBUG the development server."""
 
 import os
 from collections.abc import Mapping
@@ -29,7 +22,7 @@ from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, C
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 
-FOLDER = ".orbit"  # in the project; holds the development server's database, credential and log
+FOLDER = ".orbit"
 SECRET_KEY_FILE = "secret-key"  # noqa: S105 (the name of a file in FOLDER)
 DATABASE_FILE = "orbit.sqlite3"
 
@@ -53,7 +46,7 @@ def uses_development_node(options: Mapping[str, Any]) -> bool:
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:
-    """Return whether new entries get the development server's own destination in a shared outbox (see `guards`)."""
+    """Whether new entries get the development server's own destination in a shared outbox."""
     return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
 
 
@@ -71,10 +64,9 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 
 
 def needs_development_node(options: Mapping[str, Any]) -> bool:
-    """Return whether `manage.py orbit` must run the development server.
+    """A shell that is set up for the `orbit` command names only the development server's credentials file.
 
-    A shell that is set up for the `orbit` command names only that server's credentials file. `manage.py orbit` gives
-    its own worker a URL too, so that the worker does not start a second server.
+    `manage.py orbit` gives its own worker a URL too, so that the worker does not start a second server.
     """
     if not is_configured(options):
         return True
@@ -91,18 +83,18 @@ def environment_names_development_node() -> bool:
 
 
 def is_development_node(credentials: Credentials) -> bool:
-    """Return whether a development server wrote these credentials. A project may keep its own file at that path."""
+    """A project may keep a file of its own at the development server's path."""
     is_at_that_path = credentials.path is not None and credentials.path.resolve() == development_credentials().resolve()
     return is_at_that_path and (development_folder() / SECRET_KEY_FILE).exists()
 
 
 def create_client(options: Mapping[str, Any]) -> OrbitClient:
-    """Create a client without any query or request. With NODE, each request finds a server. Raises ConfigError."""
+    """Create a client without any query or request. With NODE, each request finds a server."""
     node = node_options(options)
     if node is None:
         return OrbitClient.from_credentials(find_credentials(options))
     client = OrbitClient.from_credentials(configured_credentials(node), transport=NodeTransport(node))
-    make_missing_queues(client)  # From now on, the client creates a missing queue when it is first used.
+    make_missing_queues(client)
     return client
 
 
@@ -112,10 +104,7 @@ def configured_credentials(node: NodeOptions) -> Credentials:
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Read the backend's credentials. Raises ConfigError.
-
-    With NODE, they name a server that is running now. Raises ConnectionLost if there is none.
-    """
+    """With NODE, the credentials name a server that is running now. Raises ConnectionLost if there is none."""
     node = node_options(options)
     if node is not None:
         return node.credentials(node_urls(node)[0])

@@ -1,8 +1,6 @@
 """Keeps a copy of the project's database from sending the original's outbox, or using its Orbit servers.
 
-A staging clone contains production's pending entries and server addresses, so its relay would run those tasks again.
-The database therefore stores a *fingerprint* of where it has been used (see `orbit_sdk.shared.fingerprints`). A copy
-carries the original's, which does not match the one that is taken now.
+The database stores a fingerprint of where it has been used. A copy carries the original's, which does not match.
 """
 
 import hashlib
@@ -26,12 +24,10 @@ if TYPE_CHECKING:  # Backends are imported before models are.
 
 
 class ProjectGuard:
-    """Checks whether the database `using`, by default the outbox's, is a copy."""
-
     def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
         self._has_seen_fingerprint = False  # also true if this guard has written it
-        self._passed_at = -math.inf  # by the monotonic clock
+        self._passed_at = -math.inf
 
     def require_original(self) -> None:
         """Raise ConfigError for a copy, or else update the fingerprint. It checks at most once in CHECK_SECONDS."""
@@ -45,14 +41,12 @@ class ProjectGuard:
         return row is not None and self._current().is_copy_of(Fingerprint.from_json(row.fingerprint))
 
     def copy_id(self) -> str:
-        """Return the ID with which an operator confirms this copy."""
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
     def outbox_fingerprint(self) -> str:
-        """Return the fingerprint, as JSON, by which a server recognizes the outbox that belongs to a namespace.
+        """Return the fingerprint by which a server recognizes the outbox that belongs to a namespace.
 
-        It must still match after a failover, a change of the secret key, or a recreation of the tables. So it has no
-        database servers, includes the earlier keys, and on PostgreSQL also names the schema.
+        It must still match after a failover, a change of the secret key, or a recreation of the tables.
         """
         current = self._current()
         row = self._rows().first()
@@ -89,7 +83,6 @@ class ProjectGuard:
         return f"orbit_confirm_database{database} {self.copy_id()}"
 
     def _schema_names(self) -> list[str]:
-        """Return `database.schema` of the fingerprint's table in a list, which is empty except on PostgreSQL."""
         if connections[self._using].vendor != "postgresql":
             return []
         with connections[self._using].cursor() as cursor:
@@ -101,7 +94,6 @@ class ProjectGuard:
             return list(cursor.fetchone())
 
     def _compare(self) -> None:
-        """Raise ConfigError for a copy, or else update the stored fingerprint."""
         row = self._rows().first()
         if row is None:
             self._adopt()
@@ -110,14 +102,12 @@ class ProjectGuard:
         stored, current = Fingerprint.from_json(row.fingerprint), self._current()
         if current.is_copy_of(stored):
             raise ConfigError(self.refusal())
-        # Remember a new database server or secret key. Otherwise a failover now and a new key later would together
-        # look like a copy.
+        # Otherwise a failover now and a new secret key later would together look like a copy.
         updated = current.added_to(stored)
         if updated != stored:
             self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=updated.to_json())
 
     def _adopt(self) -> None:
-        """Store the first fingerprint. Raises ConfigError if this guard has seen one that is now gone."""
         if self._has_seen_fingerprint:  # A dump may be loading, and a new row would displace the dump's own.
             raise ConfigError("the project's database was emptied or is being replaced; restart this command")
         self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})

@@ -1,8 +1,4 @@
-"""Derives Orbit's database from the project's.
-
-Orbit's tables go next to the outbox: into the schema `orbit` on PostgreSQL, and otherwise into a database or file whose
-name ends with `_orbit`.
-"""
+"""Derives Orbit's database from that of the project's outbox."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,15 +28,13 @@ class DatabaseInMemory(ConfigError):
 
 @dataclass(frozen=True)
 class DerivedDatabase:
-    """Where Orbit's tables are, seen from the project's database `alias`."""
-
     alias: str
     vendor: str
     name: str  # a schema on PostgreSQL, a database on MariaDB and MySQL, and an absolute path on SQLite
 
 
 def derived_database() -> DerivedDatabase:
-    """Return where Orbit's tables belong. It makes no query, so they may not exist. Raises ConfigError."""
+    """This makes no query, so the tables may not exist."""
     alias = router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
     vendor = connections[alias].vendor
     database_settings = connections[alias].settings_dict
@@ -66,7 +60,7 @@ def derived_database() -> DerivedDatabase:
 
 @own_statements()
 def create_derived_database() -> None:
-    """Create a missing MariaDB or MySQL database. The server creates a schema or a file itself. Raises ConfigError."""
+    """Create a missing MariaDB or MySQL database. The server creates a schema or a file itself."""
     database = derived_database()
     if database.vendor != "mysql":
         return
@@ -84,7 +78,6 @@ def create_derived_database() -> None:
 
 
 def _create(database: DerivedDatabase, account: str) -> None:
-    """Create the MySQL database, or raise a ConfigError with the statements that an administrator must run."""
     statement = f"CREATE DATABASE IF NOT EXISTS {_quoted(database.name)} CHARACTER SET utf8mb4"
     try:
         with connections[database.alias].cursor() as cursor:

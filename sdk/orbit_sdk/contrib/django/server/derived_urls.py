@@ -1,7 +1,7 @@
 """Translates the project's entry in DATABASES into the server's ORBIT_DATABASE_URL.
 
-Options that say how to connect are kept, and those that shape the project's sessions are dropped. Unknown options are
-kept too. The server then refuses them, so that no security option is lost silently.
+Options that shape the project's sessions are dropped. Unknown ones are kept for the server to refuse, so that no
+security option is lost silently.
 """
 
 import os
@@ -35,7 +35,6 @@ _SESSION_ARGUMENT = re.compile(
 
 @sensitive_variables()
 def derived_url() -> str:
-    """Return the URL of `derived_database()`, with the project's login and connection options. Raises ConfigError."""
     database = derived_database()
     if os.environ.get("ORBIT_DATABASE_URL"):
         raise ConfigError(
@@ -62,7 +61,7 @@ def derived_url() -> str:
 
 
 def _postgresql_url(values: dict[str, str]) -> str:
-    """Build a URL without an address. The host and the port go into its query string, as libpq allows."""
+    """The host and the port go into the query string, as libpq allows."""
     values["options"] = _SESSION_ARGUMENT.sub("", values.get("options", "")).strip()
     return _url("postgresql", "", values.pop("dbname", ""), values)
 
@@ -89,7 +88,6 @@ def _mysql_url(database: DerivedDatabase, given: dict[str, object]) -> str:
 
 
 def _url(scheme: str, address: str, name: str, values: dict[str, str]) -> str:
-    """Build a URL. The user and the password are taken out of `values`, and the rest becomes the query string."""
     user, password = (quote(values.pop(key, ""), safe="") for key in ("user", "password"))
     login = f"{user}:{password}@" if user or password else ""
     query = urlencode(_texts(values), quote_via=quote)

@@ -1,7 +1,4 @@
-"""Creates a development server in the project's folder `.orbit`, and runs it while `manage.py orbit` runs.
-
-Its database is SQLite, or what ORBIT_DATABASE_URL names. Delete the folder to start from scratch.
-"""
+"""Creates a development server in the project's folder `.orbit`, and runs it while `manage.py orbit` runs."""
 
 import json
 import os
@@ -48,21 +45,16 @@ from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.shared.version import VERSION
 from orbit_sdk.states import Policy
 
-USER = "orbit"  # the operator's user name on the admin site
+USER = "orbit"
 PROGRAM = "orbit-server"
 SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user creates; it is never modified
 
 
 class DevelopmentNode:
-    """Runs the development server during a `with` block, on a loopback port.
+    """Runs the development server on a loopback `url` during a `with` block.
 
-    `project` names its application and namespace. `policy` applies only when the namespace is created.
-
-    Entering the block raises ConfigError if the server is missing or does not start. Otherwise it sets:
-
-    - `url`: the server's address.
-    - `is_shared`: whether another command already runs the project's server, which is then used.
-    - `password`: the operator's password, unless `is_shared`.
+    If another command already runs it, `is_shared` is true and `password` is not set. `project` names the application
+    and the namespace, and `policy` applies only when that is created.
     """
 
     def __init__(
@@ -99,7 +91,6 @@ class DevelopmentNode:
         self._stack.close()
 
     def _start(self) -> None:
-        """Start the server, which creates the namespace, the credential and the operator if they are missing."""
         server = self._server()
         self.password = self._secret("password")
         credentials = development_credentials()
@@ -125,7 +116,7 @@ class DevelopmentNode:
         _update_credentials(url=self.url)
 
     def server_command(self) -> tuple[list[str], dict[str, str]]:
-        """Return the program and the environment with which `manage.py orbit_server` runs a command of this server."""
+        """Return the program and the environment for `manage.py orbit_server`."""
         if not development_credentials().exists():
             raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
         # The stack ends an installer that `_server` has started, if this is interrupted.
@@ -134,7 +125,6 @@ class DevelopmentNode:
             return server, self._environment(server, f"127.0.0.1:{_last_port()}")
 
     def _environment(self, server: list[str], address: str) -> dict[str, str]:
-        """Return the server's environment variables. The user's ORBIT_DATABASE_URL replaces SQLite."""
         has_own_packages = Path(server[0]).is_relative_to(self.folder)
         return {
             "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / DATABASE_FILE}",
@@ -145,7 +135,6 @@ class DevelopmentNode:
         }
 
     def _server(self) -> list[str]:
-        """Return the command that runs the server. One is installed only if the user has supplied none."""
         for program in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
             if program.exists():
                 return [str(program)]
@@ -155,11 +144,7 @@ class DevelopmentNode:
         return self._server_from_source()
 
     def _server_from_source(self) -> list[str]:
-        """Return the command for the server from the same source as the SDK.
-
-        Unless that is a checkout with a virtual environment, the server is installed in an environment of its own,
-        because it may need another version of Django than the project.
-        """
+        """The server gets an environment of its own, because it may need another version of Django than the project."""
         environment = self.folder / f"server-{VERSION}{_server_extra()}"
         program = environment / "bin" / PROGRAM
         try:
@@ -182,7 +167,6 @@ class DevelopmentNode:
         return [str(program)]
 
     def _install(self, source: ServerSource, environment: Path) -> None:
-        """Create an empty virtual environment, and install the server in it. Raises ConfigError."""
         origin = source.url or "the package index"
         self._report(f"installing the server from {origin}; this takes a minute or two")
         venv = [sys.executable, "-m", "venv", "--clear", str(environment)]
@@ -194,10 +178,7 @@ class DevelopmentNode:
             raise ConfigError(f"installing Orbit's server from {origin} failed; see {self._log}.\n{advice}")
 
     def _succeeds(self, command: list[str]) -> bool:
-        """Run a command that writes to the log, and return whether it succeeded.
-
-        Stop signals are deferred until `__exit__` is certain to end the process.
-        """
+        """Stop signals are deferred until `__exit__` is certain to end the process."""
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:
             process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
@@ -208,7 +189,6 @@ class DevelopmentNode:
         return process.wait() == 0
 
     def _secret(self, name: str) -> str:
-        """Return the secret in this file of the folder. The first call generates it."""
         path = self.folder / name
         if not path.exists():
             path.touch(mode=0o600)
@@ -217,7 +197,7 @@ class DevelopmentNode:
 
 
 def _lock(file: IO[str], *, wait: bool) -> bool:
-    """Lock the file until it is closed or this process ends. Without `wait`, return False if another process has it."""
+    """The lock lasts until the file is closed. Without `wait`, return False if another process has it."""
     import fcntl  # Windows lacks it, and imports this module too.
 
     try:
@@ -228,7 +208,6 @@ def _lock(file: IO[str], *, wait: bool) -> bool:
 
 
 def _last_port() -> int:
-    """Return the port of the server's last run, or 0 before its first."""
     credentials = development_credentials()
     if not credentials.exists():
         return 0
@@ -237,12 +216,12 @@ def _last_port() -> int:
 
 
 def list_queues_in_credentials(client: OrbitClient) -> None:
-    """Add the server's queues to its credentials file, so that clients that read it can refer to them by name."""
+    """This lets the clients that read the file refer to queues by name."""
     _update_credentials(queues={queue.name: queue.queue_id for queue in client.list_queues(page_size=200)})
 
 
 def _update_credentials(**members: object) -> None:
-    """Set members of the credentials file. It is replaced in one step, because web processes read it at any time."""
+    """The file is replaced in one step, because web processes read it at any time."""
     path = development_credentials()
     document = {**json.loads(path.read_text()), **members}
     with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as draft:  # Only its owner can read it.

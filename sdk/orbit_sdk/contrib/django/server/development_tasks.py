@@ -1,7 +1,4 @@
-"""Finds the tasks that a project sent to its development server before it set NODE.
-
-`identity` must not expect the production server to know them.
-"""
+"""Finds the tasks that a project sent to its development server, which the production server cannot know."""
 
 import logging
 from contextlib import closing
@@ -16,7 +13,6 @@ _log = logging.getLogger("orbit_sdk.node")
 
 
 def left_in_development() -> set[str]:
-    """Return the ids of the development server's tasks, and log a warning if some are unfinished."""
     path = development_folder().absolute() / DATABASE_FILE
     if not path.exists():
         return set()

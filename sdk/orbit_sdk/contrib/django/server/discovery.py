@@ -1,13 +1,7 @@
 """Lists running servers in the project's database, and sends a process's requests to one of them.
 
-Each `manage.py orbit` keeps its embedded server's address in the table `NodeAddress` (see `published`). The rows' times
-come from the database's clock, so the clocks of the machines need not agree.
-
-Other processes read the table with `node_urls`, and a transport tries those URLs in order:
-
-- The backend's client has a `NodeTransport`, which reads the table for each request unless the URL is known.
-- The project's own clients and workers use `ProjectNodes`, which caches the URLs.
-- A worker of `manage.py orbit` that runs no server itself uses `node_finder` and `following_transport`.
+Each `manage.py orbit` keeps its embedded server's address in the table `NodeAddress`. The rows' times come from the
+database's clock, so the clocks of the machines need not agree.
 """
 
 import asyncio
@@ -47,12 +41,12 @@ from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connec
 
 _log = logging.getLogger("orbit_sdk.node")
 OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which server it runs
-HEARTBEAT_SECONDS = 5.0  # between two renewals of a server's row
-EXPIRY = timedelta(seconds=30)  # A server without a heartbeat for this long counts as stopped.
+HEARTBEAT_SECONDS = 5.0
+EXPIRY = timedelta(seconds=30)
 
 
 def node_urls(node: NodeOptions) -> list[str]:
-    """Return the URLs to try, local ones first. Raises ConnectionLost if this machine can reach no running server."""
+    """Return the URLs to try, local ones first. Raises ConnectionLost if there is none."""
     url = known_url(node)
     if url:
         return [url]
@@ -74,17 +68,14 @@ def node_urls(node: NodeOptions) -> list[str]:
 
 @lru_cache(maxsize=16)
 def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
-    """Raise ConnectionLost if the project's database is a copy, whose addresses are the original's servers.
-
-    `addresses` is only the cache key, so that the check is repeated when they change.
-    """
+    """A copied database lists the original's servers. `addresses` is only the cache key."""
     guard = ProjectGuard()
     if guard.is_copy():
         raise ConnectionLost(guard.refusal())
 
 
 def known_url(node: NodeOptions) -> str:
-    """Return the URL of this process's own server, or else NODE["URL"]. It is empty if the database must be asked."""
+    """Return an empty string if the database must be asked."""
     return own_url(node) or node.url
 
 
@@ -95,10 +86,7 @@ def own_url(node: NodeOptions) -> str:
 
 
 class _Routes[TransportT]:
-    """Chooses the server and the token for a request. A *route* is such a pair.
-
-    It does no I/O, so that blocking and async transports can share it.
-    """
+    """Chooses the server and the token for a request, without I/O, for blocking and async transports."""
 
     def __init__(self, node: NodeOptions, connect: Callable[[Credentials], TransportT]) -> None:
         self._node = node
@@ -109,10 +97,7 @@ class _Routes[TransportT]:
         self.last_route: Credentials | None = None  # the latest route whose token was accepted
 
     def attempts(self, urls: list[str], request: Request) -> Generator[TransportT, Response, Response]:
-        """Yield each transport through which to send the request, and receive its response.
-
-        After a lost connection, the next server is tried only if that cannot repeat a change.
-        """
+        """After a lost connection, the next server is tried only if that cannot repeat a change."""
         for url in urls[:-1]:
             try:
                 return (yield from self._attempts_at(url))
@@ -123,16 +108,12 @@ class _Routes[TransportT]:
         return (yield from self._attempts_at(urls[-1]))
 
     def _attempts_at(self, url: str) -> Generator[TransportT, Response, Response]:
-        """Send the request to one server with each token in turn, until one is accepted. Return the last response.
-
-        After a change of the secret key, the server may know only the token of an older key.
-        """
+        """Try each token, because after a change of the secret key the server may know only an older one."""
         tokens = self._tokens
         for position, token in enumerate(tokens):
             response = yield self._transport(url, token)
             if response.status != 401:
-                # Later requests begin with this token. If each began with a wrong one, the server would soon answer
-                # 429 instead of 401, and this loop would stop before it reaches the right token.
+                # Later requests begin with this token, because wrong ones would soon get 429 instead of 401.
                 self._tokens = tokens[position:] + tokens[:position]
                 self.last_route = self._credentials[url, token]
                 break
@@ -161,7 +142,6 @@ class NodeTransport:
         return self._routes.last_route
 
     def urls(self) -> list[str]:
-        """Return the URLs to try for a request, in order. Raises ConnectionLost."""
         return node_urls(self._node)
 
     def close(self) -> None:
@@ -177,12 +157,10 @@ class ProjectNodes:
         self._recent = _RecentUrls(self.urls)
 
     def urls(self) -> list[str]:
-        """Return the URLs to try, in order. Raises ConnectionLost."""
         url = known_url(self._node)
         if url:
             return [url]
         connection = connections[_addresses().db]
-        # The read normally runs in another thread, so that it opens no connection in the caller's.
         has_pooled_connection = connection.connection is not None and getattr(connection, "pool", None)
         if has_pooled_connection:  # Another thread would need a second connection, and the pool may have none left.
             return _read_urls(self._node)
@@ -196,7 +174,6 @@ class ProjectNodes:
 
 
 def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
-    """Return the function for `Worker.find_nodes`, or None if the server's URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -204,7 +181,6 @@ def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
 
 
 def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
-    """Return the transport for background jobs, or None if the server's URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -212,8 +188,6 @@ def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
 
 
 class _RecentUrls:
-    """Caches the servers' URLs for one heartbeat interval."""
-
     def __init__(self, read: Callable[[], list[str]]) -> None:
         self._read = read
         self._known: list[str] = []
@@ -275,17 +249,13 @@ class _AsyncFollowingTransport:
 
 
 def _read_urls_in_worker(node: NodeOptions) -> list[str]:
-    """Return the URLs of the running servers. Raises ConnectionLost.
-
-    Web processes must not call this: it gives all later database connections the worker's time limits and its recovery
-    from a failover.
-    """
+    """Web processes must not call this, because it gives all later connections the worker's time limits."""
     guard_new_connections(connections)
     return _read_in_thread(node)
 
 
 def _read_in_thread(node: NodeOptions) -> list[str]:
-    """Read the addresses in another thread, so that the caller keeps no connection. Raises ConnectionLost."""
+    """This keeps the caller's thread from opening a connection."""
 
     def read() -> list[str]:
         try:
@@ -298,7 +268,6 @@ def _read_in_thread(node: NodeOptions) -> list[str]:
 
 
 def _read_urls(node: NodeOptions) -> list[str]:
-    """Return `node_urls`, with a time limit on the queries. Raises ConnectionLost, also if the database fails."""
     try:
         with own_statements():
             return node_urls(node)
@@ -309,7 +278,6 @@ def _read_urls(node: NodeOptions) -> list[str]:
 
 @own_statements()
 def require_table() -> None:
-    """Raise ConfigError if the table of addresses cannot be read."""
     addresses = _addresses()
     try:
         connections[addresses.db].ensure_connection()
@@ -353,10 +321,10 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
 
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
-    """Renew or delete this server's row. A database error is only logged.
+    """Renew or delete this server's row.
 
     On SQLite, regular writes could make the project's transactions fail with "database is locked". So the heartbeat
-    touches a file there (see `heartbeat_files`), and the row gets a time far in the future.
+    touches a file there, and the row gets a time far in the future.
     """
     own_row = _addresses().filter(**identity)
     heartbeat_file = _heartbeat_file(**identity)
@@ -381,7 +349,6 @@ def _store(identity: dict[str, str], *, seen_at: Expression) -> None:
 
 
 def _has_stopped(row: Any) -> bool:
-    """Return whether a heartbeat file shows that the server has stopped, although its row has not expired."""
     return _heartbeat_file(row.namespace, row.machine, row.url).has_stopped(EXPIRY.total_seconds())
 
 
@@ -390,10 +357,7 @@ def _heartbeat_file(namespace: str, machine: str, url: str) -> HeartbeatFile:
 
 
 def _addresses() -> Any:
-    """Return a query for the table of addresses on the primary database, because a replica may lag.
-
-    The model is looked up here, because backends are imported before models are.
-    """
+    """Read the primary database, because a replica may lag. Backends are imported before models are."""
     model = apps.get_model("orbit_outbox", "NodeAddress")
     return model.objects.using(router.db_for_write(model))
 

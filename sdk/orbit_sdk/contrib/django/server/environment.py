@@ -7,8 +7,7 @@ from orbit_sdk.encoding.redaction import Secret
 
 # With these, the server would load the project's settings, or write among the project's metrics.
 _PROJECT_VARIABLES = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
-# Launchers such as `opentelemetry-instrument` put these on PYTHONPATH. The `sitecustomize` module in them patches
-# Django, or even configures it, before the server has named its own settings.
+# The `sitecustomize` module of these launchers patches or configures Django before the server has named its settings.
 _AGENT_FOLDERS = ("opentelemetry/instrumentation/auto_instrumentation", "ddtrace/bootstrap", "newrelic/bootstrap")
 _IMPORT_VARIABLES = ("PYTHONPATH", "PYTHONHOME")
 # With these, pip would apply the project's pins to the server, or install it among the project's packages.
@@ -24,10 +23,7 @@ _PIP_VARIABLES = (
 
 
 def inherited_environment() -> dict[str, str]:
-    """Return this process's environment, without what would mix the project with the server.
-
-    Each value is a `Secret`, so that error reports do not show it.
-    """
+    """Each value is a `Secret`, so that error reports do not show it."""
     environ: dict[str, str] = {
         name: Secret(value) for name, value in os.environ.items() if name not in _PROJECT_VARIABLES
     }
@@ -52,10 +48,7 @@ def installer_environment() -> dict[str, str]:
 
 
 def _is_for_project(folder: Path) -> bool:
-    """Return whether a folder on PYTHONPATH must be kept from the server.
-
-    Heroku and some launchers add the project's own folder, whose modules could shadow the server's.
-    """
+    """Heroku and some launchers add the project's own folder, whose modules could shadow the server's."""
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True
     is_needed = any(os.path.exists(folder / name) for name in ("orbit_project", "sitecustomize.py"))

@@ -1,11 +1,8 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
-For most servers, `ProjectGuard` is enough. But if a developer connects to the database of a real deployment, the
-development server would run that deployment's tasks. Every other server leaves a *mark* there: a `NodeDatabase` row, or
-the stored fingerprint. An outbox with a mark is *shared*.
-
-In a shared outbox, the development server takes only entries whose destination has the suffix DEVELOPMENT. A file in
-`.orbit` tells the developer's web processes to add that suffix (see `destination_of`).
+If a developer connects to the database of a real deployment, the development server must not run its tasks. Every other
+server leaves a *mark* there, which makes the outbox *shared*. The development server then takes only entries whose
+destination has the suffix DEVELOPMENT. A file in `.orbit` tells the developer's web processes to add it.
 """
 
 import logging
@@ -29,10 +26,7 @@ _log = logging.getLogger("orbit_sdk.node")
 
 
 def guard_for(credentials: Credentials, alias: str | None, using: str | None = None) -> ProjectGuard:
-    """Return the guard that suits the server of these credentials.
-
-    Call this before creating a relay, because it can change the destination of the backend `alias`.
-    """
+    """Call this before creating a relay, because it can change the destination of the backend `alias`."""
     return development_guard(alias, using) if is_development_node(credentials) else ProjectGuard(using)
 
 
@@ -50,10 +44,7 @@ def development_guard(alias: str | None, using: str | None = None) -> Developmen
 
 @own_statements()
 def admit_worker(guard: ProjectGuard) -> None:
-    """Raise ConfigError if the guard does not let a worker start on this database.
-
-    The error of a database that is down is raised too, because it may be a copy. One that is not yet migrated passes.
-    """
+    """A database that is down raises its error, because it may be a copy. One that is not yet migrated passes."""
     database = connections[router.db_for_write(OutboxEntry)]
     try:
         if not _is_migrated(database.alias):
@@ -87,14 +78,12 @@ class DevelopmentGuard(ProjectGuard):
         self._destination = destination_of(alias)
 
     def choose_entries(self) -> None:
-        """In a shared outbox, give the processes that use the development server a destination of their own."""
         if _is_migrated(self._using) and self._is_shared() and not self.is_copy():
             shared_outbox_marker().parent.mkdir(exist_ok=True)
             shared_outbox_marker().touch()
             self._destination = destination_of(self._alias)  # With the marker file, this now has the suffix.
 
     def notice(self) -> str:
-        """Return what to tell the developer if the outbox is shared, or an empty string."""
         if not self._destination.endswith(DEVELOPMENT):
             return ""
         try:
@@ -127,10 +116,7 @@ class DevelopmentGuard(ProjectGuard):
         )
 
     def _may_take_others_work(self) -> bool:
-        """Return whether the outbox is shared, and no separate destination keeps the two servers apart.
-
-        In a copy of the database, even the entries with the development server's destination may be the original's.
-        """
+        """In a copy, even the entries with the development server's destination may be the original's."""
         if not self._is_shared():
             return False
         has_own_destination = self._destination.endswith(DEVELOPMENT)
@@ -151,16 +137,15 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        """Raise ConfigError for an objection. No fingerprint is stored, because it would count as a mark."""
+        """No fingerprint is stored, because it would count as a mark."""
         objection = self.objection()
         if objection:
             raise ConfigError(objection)
 
     def _marks(self) -> list[QuerySet[Model]]:
-        """Return queries for the marks that other servers have left.
+        """Backends that name their own servers have other destinations, so their marks do not count.
 
-        Marks of backends whose OPTIONS name their own servers do not count, because their entries have other
-        destinations. The fingerprint does not say who stored it, so it counts only if there is no such backend.
+        The fingerprint does not say who stored it, so it counts only if there is no such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]

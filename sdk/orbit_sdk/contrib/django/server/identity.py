@@ -1,12 +1,7 @@
 """Records which Orbit database a project uses, and refuses any other until someone confirms the change.
 
-A second database would fire every schedule again, and would not know the tasks that wait in the first. A copy or a
-restored backup of either the project's or Orbit's database can repeat work, so those are refused too.
-
-The project *adopts* the first Orbit database that it meets, by storing its ID in a `NodeDatabase` row. A confirmation
-sets `accepts_copy` in that row, until a server has started with it.
-
-The argument `namespace` has the form `application/namespace`.
+A second database would fire every schedule again, and would not know the tasks that wait in the first. Copies and
+restored backups can repeat work, so they are refused too. The project *adopts* the first database that it meets.
 """
 
 import logging
@@ -28,8 +23,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
-# `last_sent` searches this many entries for the newest task id. The last entry alone may not have it: entries are not
-# sent strictly in order, and the calls of a unique task share an older id.
+# The last entry may lack the newest task id: entries are not sent in order, and unique calls share an older id.
 RECENT_ENTRIES = 1000
 _RESTORED = (
     "Orbit's database does not know a task that the outbox has sent. Either the task went to another server, such as "
@@ -43,10 +37,7 @@ _ORBIT_COPY = "Orbit's database is a copy, and may repeat the work of the origin
 
 
 class DatabaseGuard:
-    """Checks the database of the server that one `manage.py orbit` runs.
-
-    If the database is refused after the command has begun to work, the guard calls `stop` once, and sets `refusal`.
-    """
+    """Checks the database of one command's server. A refusal after the start calls `stop` once, and sets `refusal`."""
 
     def __init__(self, alias: str, namespace: str, stop: Callable[[], None]) -> None:
         self.refusal = ""
@@ -59,10 +50,7 @@ class DatabaseGuard:
 
     @own_statements()
     def last_sent(self) -> str | None:
-        """Return the id of a recently sent task, if any. Raises ConfigError.
-
-        If Orbit's database does not know that task, it may be a restored backup.
-        """
+        """Return the id of a recently sent task. A database that does not know it may be a restored backup."""
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
         sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias))
         sent = sent.order_by("-next_attempt_at", "-pk")  # An index has this order.
@@ -79,10 +67,7 @@ class DatabaseGuard:
 
     @own_statements()
     def outbox(self) -> dict[str, str | bool]:
-        """Describe the outbox for the server, which refuses a namespace that has another one. Raises ConfigError.
-
-        `is_new` is true if the project has no record of having used the namespace, or only a copied one.
-        """
+        """Describe the outbox for the server, which refuses a namespace that has another one."""
         project = ProjectGuard()
         try:
             is_new = project.is_copy() or not _databases().filter(namespace=self._namespace).exists()
@@ -96,11 +81,7 @@ class DatabaseGuard:
     def admit(
         self, database_id: str, is_copy: bool = False, is_restored: bool = False, obstacles: Sequence[str] = ()
     ) -> None:
-        """Raise ConfigError unless a starting server may serve this database.
-
-        The arguments are the server's findings about its own database. `is_restored` means that it lacks the task from
-        `last_sent`.
-        """
+        """Raise ConfigError unless a starting server with these findings may serve this database."""
         is_restart_on_same_database = database_id == self._admitted_id and not is_copy
         if is_restart_on_same_database:
             if obstacles:  # The worker can use another server meanwhile, so the command keeps running.
@@ -120,10 +101,7 @@ class DatabaseGuard:
         raise ConfigError(refusal)
 
     def is_current(self) -> bool:
-        """Return whether the project still uses the admitted database, and stop the command if it does not.
-
-        While the project's database cannot be read, the answer stays the same.
-        """
+        """Stop the command if the project has moved to another database. An outage does not change the answer."""
         admitted_id = self._admitted_id
         if admitted_id:
             try:
@@ -137,7 +115,7 @@ class DatabaseGuard:
 
     @own_statements()
     def end_confirmation(self) -> None:
-        """Use up a confirmation once the server is ready, so that the next copy needs its own. Raises ConfigError."""
+        """Use up a confirmation once the server is ready, so that the next copy needs its own."""
         try:
             _databases().filter(namespace=self._namespace, accepts_copy=True).update(accepts_copy=False)
         except DatabaseError as error:
@@ -146,18 +124,17 @@ class DatabaseGuard:
             release_connections()
 
     def _record(self, database_id: str, is_copy: bool, is_restored: bool, obstacles: Sequence[str]) -> str:
-        """Check the database, and adopt it if it is the project's first. Return the refusal, or an empty string."""
+        """Adopt the database if it is the project's first. Return the refusal, or an empty string."""
         project = ProjectGuard()
         rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
-        # A project that is about to be refused should not adopt a database yet, unless the row is needed to confirm a
-        # copy or a backup of Orbit's database.
+        # A refused project adopts no database yet, unless a confirmation will need the row.
         confirmation_needs_row = is_copy or is_restored
         is_project_refused = bool(obstacles) or is_project_copy
         if confirmation_needs_row or not is_project_refused:
             _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
         row = rows.first()
-        # Each objection maps to what a confirmation would allow, which completes the sentence "To …, run".
+        # Each objection maps to what a confirmation would allow.
         objections = {_PROJECT_COPY: "send the copied outbox"} if is_project_copy else {}
         if row is not None:
             objections |= _objections(row, database_id, is_copy, is_restored)
@@ -186,12 +163,11 @@ class DatabaseGuard:
         return ".\n".join(lines)
 
     def _listed(self, objections: Sequence[str]) -> str:
-        """Join the objections. Suggested commands get `--backend`, because the server does not know its alias."""
+        """Suggested commands get `--backend`, because the server does not know its alias."""
         command = "`manage.py orbit_server"
         return ".\nAlso, ".join(objections).replace(command, command + self._backend_option)
 
     def _refuse(self, refusal: str) -> None:
-        """Stop the command, and keep the first reason."""
         with self._lock:
             if not self.refusal:
                 self.refusal = refusal
@@ -200,7 +176,6 @@ class DatabaseGuard:
 
 
 def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> dict[str, str]:
-    """Return each objection to Orbit's database, with what a confirmation would allow despite it."""
     objections = {}
     is_another = row.database_id != database_id
     if is_another:
@@ -219,9 +194,8 @@ def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored:
 
 
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:
-    """Accept the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing.
-
-    `database_id` identifies an Orbit database, or a copy of the project's. Such a copy is accepted in both cases.
+    """Accept the database that was refused last, or the project's copy. Any other id raises, so a typo stops
+    nothing.
     """
     project = project or ProjectGuard()
     try:
@@ -235,14 +209,13 @@ def confirm_database(namespace: str | None, database_id: str, project: ProjectGu
 
 
 def _switch(namespace: str | None, database_id: str) -> bool:
-    """Adopt the database if it is the one that was refused last. Return whether the namespace now uses it."""
     rows = _databases().filter(namespace=namespace)
     rows.filter(refused_id=database_id).update(database_id=database_id, refused_id="", accepts_copy=True)
     return rows.filter(database_id=database_id).exists()
 
 
 def _databases() -> QuerySet[NodeDatabase]:
-    """Return a query for the table on the primary database, because a replica may lag."""
+    """Read the primary database, because a replica may lag."""
     return NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
 
 

@@ -1,8 +1,4 @@
-"""Finds the installed server, and builds the commands and the environment variables that run it for NODE.
-
-The server is a Django project of its own, so it is never imported. It is installed in the project's Python environment,
-or in the one that `NODE["PYTHON"]` names.
-"""
+"""Builds the commands and the environment that run the server for NODE. As a Django project, it is never imported."""
 
 import importlib.metadata
 import importlib.util
@@ -27,7 +23,7 @@ _SERVER = ("-P", "-m", "orbit_project.command")
 _VALIDATOR = ("-P", "-m", "orbit_project.config")
 _LIBRARY_CHECK = ("-P", "-c", "import orbit_project.serving.sockets.library_hooks as hooks; hooks.require_hooks()")
 _LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
-# The addresses that mean "every interface", each with the loopback address that reaches such a server.
+# The loopback address that reaches a server on every interface.
 _WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (nothing is bound here)
 
 
@@ -41,12 +37,10 @@ def require_platform() -> None:
 
 
 def server_command(node: NodeOptions) -> list[str]:
-    """Return the program and the first arguments of the server's commands. Raises ServerNotInstalled."""
     return [_python(node), *_SERVER]
 
 
 def server_version(python: Path) -> str:
-    """Return the version of the server in another environment. Raises ServerNotInstalled."""
     command, environ = [str(python), *_SERVER, "--version"], isolated_environment()
     try:
         process = subprocess.run(command, env=environ, input="", capture_output=True, text=True, check=False)  # noqa: S603
@@ -62,7 +56,6 @@ def server_version(python: Path) -> str:
 
 
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
-    """Return the environment variables for the server's commands. Raises ConfigError."""
     hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
@@ -78,7 +71,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
 
 
 def invalid_settings(node: NodeOptions) -> list[str]:
-    """Let the server validate its settings for `manage.py check`, and return its messages. Raises ConfigError."""
+    """Let the server validate its settings, and return its messages."""
     environ = server_environment(node, node.port)
     command = [_python(node), *_VALIDATOR]
     process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
@@ -86,7 +79,6 @@ def invalid_settings(node: NodeOptions) -> list[str]:
 
 
 def library_problem(node: NodeOptions) -> str | None:
-    """Return why the server would refuse to start with its libraries, or None. Raises ServerNotInstalled."""
     command, environ = [_python(node), *_LIBRARY_CHECK], _python_environment(node)
     process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     if process.returncode == 0:
@@ -95,7 +87,6 @@ def library_problem(node: NodeOptions) -> str | None:
 
 
 def local_url(node: NodeOptions, port: int) -> str:
-    """Return the URL of a server for processes on its own machine."""
     return http_url(_WILDCARD_ADDRESSES.get(node.host, node.host), port)
 
 
@@ -125,7 +116,6 @@ def _bracketed(host: str) -> str:
 
 
 def _python(node: NodeOptions) -> str:
-    """Return the Python that runs the server. Raises ServerNotInstalled if NODE["PYTHON"] cannot run it."""
     if node.python is None:
         return sys.executable
     server_version(node.python)  # called only to raise if the server is missing
@@ -140,10 +130,7 @@ def _python_environment(node: NodeOptions) -> dict[str, str]:
 
 
 def _import_path() -> dict[str, str]:
-    """Return the PYTHONPATH that the server needs, which is none if it is installed. Raises ServerNotInstalled.
-
-    A server that is not installed is found if this virtual environment is directly inside a checkout of Orbit.
-    """
+    """A server that is not installed is found if this virtual environment is directly inside a checkout of Orbit."""
     if importlib.util.find_spec("orbit_project") is not None:
         return {}
     checkout = Path(sys.prefix).parent

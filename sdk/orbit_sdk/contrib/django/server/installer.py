@@ -1,12 +1,7 @@
-"""Installs or upgrades the server in the virtual environment of `NODE["PYTHON"]`, for `manage.py orbit_install`.
+"""Installs or upgrades the server in the virtual environment of `NODE["PYTHON"]`.
 
 Each installation is a complete environment in a subdirectory, because pip cannot undo a failed upgrade and a running
-server still imports from its files. Replacing one link activates it:
-
-    bin -> current/bin      likewise the other LINKED_NAMES
-    current -> build-2
-    build-1/                the previous one, for servers that have not been restarted
-    build-2/
+server still imports from the previous one. Replacing the link `current` activates it.
 """
 
 import os
@@ -29,7 +24,7 @@ LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
 
 
 def install_server(python: Path, requirement: str) -> None:
-    """Make `python` run the server that `requirement` names, or leave it as it is. Raises ConfigError and OSError."""
+    """After an error, the installation stays as it was."""
     objection = objection_to_python(python)
     if objection:
         raise ConfigError(objection)
@@ -48,7 +43,6 @@ def install_server(python: Path, requirement: str) -> None:
 
 
 def objection_to_python(python: Path) -> str:
-    """Return why this Python cannot be created, or an empty string. Raises OSError."""
     if python.parent.name != "bin" or python.name not in ("python", "python3"):
         return f'NODE["PYTHON"] must end with /bin/python to be created, but it is {python}'
     folder = python.parents[1].resolve()
@@ -62,7 +56,6 @@ def objection_to_python(python: Path) -> str:
 
 @contextmanager
 def _owning(folder: Path) -> Iterator[None]:
-    """Create the folder and lock it during the block, after waiting for any other installation in it."""
     import fcntl  # Windows lacks it, and imports this module too.
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -73,7 +66,6 @@ def _owning(folder: Path) -> Iterator[None]:
 
 
 def _build(build: Path, requirement: str) -> None:
-    """Create a virtual environment with the server. Raises ConfigError, also if that has another version."""
     python = build / "bin" / "python"
     _run([sys.executable, "-P", "-m", "venv", str(build)], "creating a virtual environment")
     _run([str(python), "-P", "-m", "pip", "install", "--no-input", requirement], "installing the server")
@@ -83,10 +75,7 @@ def _build(build: Path, requirement: str) -> None:
 
 
 def _activate(build: Path, current: Path) -> None:
-    """Point the link `current` to the build in one step, and create the missing links that lead through it.
-
-    The links are relative, because some platforms build a project in one directory and run it in another.
-    """
+    """The links are relative, because some platforms build a project in one directory and run it in another."""
     for name in LINKED_NAMES:
         if (build / name).exists() and not current.with_name(name).is_symlink():
             current.with_name(name).symlink_to(Path(current.name, name))

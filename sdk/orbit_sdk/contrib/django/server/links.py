@@ -1,7 +1,6 @@
 """Finds the address at which operators open Orbit's admin site, for links in mail and logs.
 
-It is that of a mount, or of a reverse proxy in front of the server. Call these functions in the main thread, because
-Django sets the script prefix only there.
+Call these functions in the main thread, because Django sets the script prefix only there.
 """
 
 import os
@@ -25,11 +24,7 @@ _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]
 
 
 def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
-    """Return what precedes `/admin/` in links. Raises ConfigError.
-
-    It is only a path if the site is mounted but the project's host is not known, and empty if neither a mount nor a
-    proxy serves the site.
-    """
+    """Return what precedes `/admin/`: only a path if the project's host is unknown, and "" without a mount or proxy."""
     configured_url = given_site_url(options)
     if configured_url:
         return configured_url
@@ -47,7 +42,6 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
 
 
 def given_site_url(options: Mapping[str, Any]) -> str:
-    """Return ORBIT_SITE_URL from NODE["SETTINGS"] or the environment, without `/admin`. It is empty if not set."""
     node = node_options(options)
     in_node_settings = None if node is None else node.server_settings.get("ORBIT_SITE_URL")
     url = in_node_settings or os.environ.get("ORBIT_SITE_URL", "")
@@ -55,7 +49,6 @@ def given_site_url(options: Mapping[str, Any]) -> str:
 
 
 def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
-    """Return what the project must set so that its operators can follow the links, or an empty string."""
     site, node = site_url(options, alias), node_options(options)
     if site.startswith("/"):
         place = 'NODE["SETTINGS"]' if node else "the environment"
@@ -75,7 +68,6 @@ def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
 
 
 def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
-    """Return the URL of the list of outbox entries in the project's own admin site, or an empty string."""
     if not getattr(settings, "ROOT_URLCONF", None):
         return ""
     try:
@@ -90,10 +82,7 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
 
 
 def _project_origin() -> str:
-    """Guess the project's public origin from its settings. Return an empty string if they name none.
-
-    A trusted origin that is not also an allowed host is the last resort, because it may belong to a separate front end.
-    """
+    """A trusted origin that is not an allowed host is the last resort, because it may be a separate front end's."""
     if settings.DEBUG:  # The settings may name the hosts of production.
         return _RUNSERVER_ORIGIN
     origins = [
@@ -109,7 +98,6 @@ def _project_origin() -> str:
 
 
 def _proxied_url(node: NodeOptions) -> str:
-    """Return the URL at which a proxy serves the server, or an empty string if none is known."""
     if node.url:
         return node.url
     # A server that trusts a proxy is assumed to be behind it, under its first allowed host that is not a pattern.
@@ -119,10 +107,7 @@ def _proxied_url(node: NodeOptions) -> str:
 
 
 def _in_served_language(path: str) -> str:
-    """Return the path with a language prefix that the project serves.
-
-    Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`.
-    """
+    """Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`."""
     root, code = get_script_prefix(), settings.LANGUAGE_CODE
     if path.startswith(f"{root}{code}/"):
         with suppress(LookupError):  # LANGUAGES has no such language, which Django's own check reports.

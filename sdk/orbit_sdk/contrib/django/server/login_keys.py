@@ -1,7 +1,4 @@
-"""Finds a project's login keys.
-
-A key is the option LOGIN_KEY, or is derived from a secret that the project shares with a server of its own.
-"""
+"""Finds a project's login keys: the option LOGIN_KEY, or keys derived from a secret that it shares with its server."""
 
 import hmac
 from collections.abc import Mapping
@@ -20,7 +17,6 @@ from orbit_sdk.shared.logins import KEY, KEY_RULE
 
 
 def login_keys(options: Mapping[str, Any]) -> list[str]:
-    """Return the backend's keys. Raises ConfigError if it has none."""
     node, keys = node_options(options), configured_keys(options)
     if node is not None:
         keys += node_keys(node)
@@ -35,7 +31,6 @@ def login_keys(options: Mapping[str, Any]) -> list[str]:
 
 
 def configured_keys(options: Mapping[str, Any]) -> list[str]:
-    """Return a list with LOGIN_KEY, or an empty one if it is not set. Raises ConfigError."""
     if options.get("LOGIN_KEY") in (None, ""):
         return []
     if not isinstance(options["LOGIN_KEY"], str) or not KEY.fullmatch(options["LOGIN_KEY"].strip()):
@@ -48,7 +43,7 @@ def node_keys(node: NodeOptions) -> list[str]:
 
 
 def development_keys() -> list[str]:
-    """Derive a key from the development server's own secret, because a SECRET_KEY for development is often public."""
+    """This uses the server's own secret, because a SECRET_KEY for development is often public."""
     return [_derive((development_folder() / SECRET_KEY_FILE).read_bytes(), application="")]
 
 

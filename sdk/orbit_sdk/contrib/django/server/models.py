@@ -6,10 +6,7 @@ from django.db import models
 
 
 class NodeAddress(models.Model):
-    """A running server. Its `manage.py orbit` process refreshes the row, and deletes it when it stops.
-
-    `seen_at` is in the future if a file serves as the heartbeat instead (see `discovery.py`).
-    """
+    """A running server. `seen_at` is in the future if a file serves as the heartbeat instead."""
 
     namespace: models.Field[str, str] = models.CharField(max_length=129, help_text="application/namespace")
     machine: models.Field[str, str] = models.CharField(max_length=255, help_text="the host name")

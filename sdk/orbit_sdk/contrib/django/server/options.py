@@ -1,6 +1,6 @@
-"""Reads and validates `OPTIONS["NODE"]`, and derives the server's secrets from the project's secret key.
+"""Reads and validates `OPTIONS["NODE"]`.
 
-Each process derives its own token, so no credential has to be distributed.
+Each process derives the server's secrets from the project's secret key, so no credential has to be distributed.
 """
 
 import hmac
@@ -26,7 +26,6 @@ KEYS = ("DATABASE_URL", "BIND", "URL", "ALLOWED_HOSTS", "APPLICATION", "NAMESPAC
 DEFAULT_PORT = 8470
 DEFAULT_BIND = f"127.0.0.1:{DEFAULT_PORT}"
 SECRET_KEY_LENGTH_MIN = 32
-# Settings that NODE["SETTINGS"] cannot contain, with the reason.
 _RESERVED_SETTINGS = {
     "ORBIT_DATABASE_URL": 'use NODE["DATABASE_URL"]',
     "ORBIT_HTTP_ADDR": 'use NODE["BIND"]',
@@ -41,10 +40,7 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 @dataclass(frozen=True)
 class NodeOptions:
-    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the servers run separately.
-
-    Both are empty if they are not set. `host` and `port` come from NODE["BIND"].
-    """
+    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the servers run separately."""
 
     database_url: str = field(repr=False)
     host: str
@@ -72,7 +68,7 @@ class NodeOptions:
 
     @property
     def tokens(self) -> list[str]:
-        """The bearer token of each secret key. Stored credentials depend on this derivation, so it cannot change."""
+        """Stored credentials depend on this derivation, so it cannot change."""
         return [Secret(f"orbit_{_derive(key, f'token {self.name}')}") for key in self.secret_keys]
 
     @property
@@ -89,19 +85,17 @@ class NodeOptions:
 
     @property
     def is_on_network(self) -> bool:
-        """Whether other machines can reach the server, directly or through a proxy."""
         if not is_loopback(self.host):
             return True
         return bool(self.url) and not is_loopback(urlsplit(self.url).hostname or "")
 
     def credentials(self, url: str) -> Credentials:
-        # Any address other than NODE["URL"] is a server's internal one. Requests to it bypass HTTP_PROXY, so that the
-        # proxy does not receive the token.
+        # Requests to a server's internal address bypass HTTP_PROXY, so that the proxy does not receive the token.
         return Credentials(url=url, token=self.tokens[0], policy=self.policy, use_proxy=url == self.url)
 
 
 def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
-    """Read NODE from a backend's OPTIONS, or return None if it is not set. Raises ConfigError, without secrets."""
+    """Return None if NODE is not set. Errors show no secrets."""
     hide_secrets(options)  # changes `options` in place
     node = options.get("NODE")
     if node is None:
@@ -114,8 +108,7 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     conflicting = [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]
     if conflicting:
         raise ConfigError(f"NODE cannot be combined with {' or '.join(conflicting)} in OPTIONS")
-    # An empty value usually comes from a missing environment variable. Treating it as unset would silently select
-    # another database.
+    # An empty value usually comes from a missing variable. As an unset one, it would select another database.
     deciding_key = next((key for key in ("DATABASE_URL", "URL") if key in node), None)
     if deciding_key and not _text(node, deciding_key):
         raise ConfigError(
@@ -147,7 +140,6 @@ WEAK_KEY = (
 
 
 def advice_to_start() -> str:
-    """Return the advice that names the commands which run this project's server. The apps need not be loaded."""
     uses_celery = any(app.startswith("orbit_sdk.contrib.celery") for app in settings.INSTALLED_APPS)
     return "start `celery worker` (or `manage.py orbit`)" if uses_celery else "start `manage.py orbit`"
 
@@ -200,10 +192,7 @@ def _absolute(database_url: str) -> str:
 
 
 def _python(given: object) -> Path | None:
-    """Return NODE["PYTHON"] as an absolute path, or None if it is not set.
-
-    Links are not followed, because the Python of a virtual environment is a link that leads out of it.
-    """
+    """Links are not followed, because the Python of a virtual environment is a link that leads out of it."""
     if given is None:
         return None
     text = os.fspath(given) if isinstance(given, os.PathLike) else given
@@ -246,7 +235,6 @@ def _implied_settings(options: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _server_settings(given: object) -> dict[str, str]:
-    """Validate NODE["SETTINGS"], and return it as environment variables."""
     if not isinstance(given, Mapping):
         raise ConfigError('NODE["SETTINGS"] must be a dictionary, such as {"ORBIT_RETAIN_TASKS": 7}')
     texts: dict[str, str] = {}

@@ -27,17 +27,16 @@ class NoServerSource(Exception):
 
 @dataclass(frozen=True)
 class ServerSource:
-    """A location that pip can install the server from. `url` has no password or token, and is empty for the index."""
+    """`url` has no password or token, and is empty for the package index."""
 
     url: str
-    checkout: Path | None = None  # if the source is a local checkout of Orbit
+    checkout: Path | None = None
 
     def requirement(self, extra: str = "") -> str:
         return f"orbit-server{extra} @ {self.url}" if self.url else f"orbit-server{extra}=={VERSION}"
 
 
 def find_server_source() -> ServerSource:
-    """Return the source of the server that belongs to the installed SDK. Raises NoServerSource."""
     record = _sdk_metadata("direct_url.json")
     if not record:
         if is_published():
@@ -50,7 +49,6 @@ def find_server_source() -> ServerSource:
 
 
 def given_server_source(location: str) -> ServerSource:
-    """Return the source for a URL, a package file, a folder of packages or a checkout. Raises NoServerSource."""
     if "://" in location:
         return _at_url(location)
     path = Path(location).resolve()
@@ -63,7 +61,7 @@ def given_server_source(location: str) -> ServerSource:
 
 
 def server_extras(database: str, *others: str) -> str:
-    """Return the extras as pip spells them: the driver for a database's URL or vendor, and `others`."""
+    """`database` is a URL or a vendor, whose driver is an extra."""
     driver = _DRIVER_EXTRAS.get(database.strip().lower().partition(":")[0])
     names = sorted({name for name in (driver, *others) if name})
     return f"[{','.join(names)}]" if names else ""
@@ -83,7 +81,6 @@ def _sdk_metadata(name: str) -> str:
 
 
 def _source_for(origin: dict[str, Any]) -> ServerSource:
-    """Return the server's source, given the SDK's `direct_url.json`. Raises NoServerSource."""
     url = _without_credentials(origin["url"])
     subdirectory = origin.get("subdirectory") or ""
     if urlsplit(origin["url"]).query:  # The query may be a secret, and the URL without it may name other code.
@@ -99,13 +96,12 @@ def _source_for(origin: dict[str, Any]) -> ServerSource:
     if parts.scheme != "file":
         raise NoServerSource(f"the SDK was downloaded as a single file from {url}")
     path = Path(url2pathname(parts.path))
-    if "dir_info" in origin:  # a local directory, whose parent should be the checkout
+    if "dir_info" in origin:
         return _in_checkout((path / subdirectory).parent)
-    return _in_folder(path.parent)  # a local package file, which should have the server's package beside it
+    return _in_folder(path.parent)
 
 
 def _at_url(url: str) -> ServerSource:
-    """Return the source for a given URL. Raises NoServerSource if it is invalid or may contain a secret."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -118,8 +114,8 @@ def _at_url(url: str) -> ServerSource:
 
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
-    """Return the source in a repository or an archive of one, where the server is in the parent of the SDK's folder."""
-    if not PurePosixPath(sdk_directory).name:  # The SDK is at the root of the tree, so its folder has no parent.
+    """In a repository or an archive of one, the server is in the parent of the SDK's folder."""
+    if not PurePosixPath(sdk_directory).name:
         raise NoServerSource(f"{url} contains only the SDK")
     parent = PurePosixPath(sdk_directory).parent
     return ServerSource(f"{url}#subdirectory={quote(str(parent))}" if parent.name else url)
@@ -140,10 +136,7 @@ def _in_folder(folder: Path) -> ServerSource:
 
 
 def _without_credentials(url: str) -> str:
-    """Remove what may be secret, because the URL appears in messages, pip's log and the process list.
-
-    An SSH user name is kept: it is needed to connect. In other URLs the user name is often a token.
-    """
+    """The URL appears in messages and the process list. A user name is often a token, but SSH needs it."""
     parts = urlsplit(url)
     user = f"{parts.username}@" if parts.scheme == "ssh" and parts.username else ""
     host = parts.netloc.rpartition("@")[2]

@@ -33,12 +33,10 @@ def production_node(
     on_failure: Callable[[], None] = lambda: None,
     on_output: Callable[[str], None] | None = None,
 ) -> Iterator[None]:
-    """Run the backend's server during the block, if NODE asks for one and `starts` is true. Raises ConfigError.
+    """Run the backend's server during the block, if NODE asks for one and `starts` is true.
 
-    The server is ready when the block begins, and this process and its children use it. If its database keeps refusing
-    its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
-
-    `report` receives messages for the operator, and `on_output` the server's log.
+    If its database keeps refusing its login, another thread calls `on_failure` and stops the program. `report` receives
+    messages for the operator, and `on_output` the server's log.
     """
     node = node_to_start(alias) if starts else None
     if node is None:
@@ -46,7 +44,7 @@ def production_node(
         return
     installed.require_platform()
     server = installed.server_command(node)
-    discovery.require_table()  # the project's table of server addresses
+    discovery.require_table()
     if node.is_derived:
         create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
@@ -86,7 +84,7 @@ def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool
         "tenant": {**tenant, "tokens": node.tokens},
         "login_keys": node_keys(node),
         "site_url": site,
-        "old_keys": node.old_server_secret_keys,  # derived from the project's SECRET_KEY_FALLBACKS
+        "old_keys": node.old_server_secret_keys,
         "last_sent": guard.last_sent(),
         "outbox": guard.outbox(),
         "burst": is_burst,
@@ -94,7 +92,6 @@ def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool
 
 
 def node_to_start(alias: str) -> NodeOptions | None:
-    """Return the backend's NODE if it asks for a server that no parent process runs yet. Raises ConfigError."""
     backend = orbit_backends().get(alias)
     if backend is None:
         return None
@@ -106,7 +103,6 @@ def node_to_start(alias: str) -> NodeOptions | None:
 
 @contextmanager
 def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
-    """Make this process and its children use the server at `url` during the block."""
     os.environ[discovery.OWN_NODE_VARIABLE] = json.dumps({node.name: url})
     try:
         yield
@@ -116,10 +112,7 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
 
 @contextmanager
 def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -> Iterator[Callable[[str], None]]:
-    """Yield the function to call if the database keeps refusing the server's login. It makes the command stop and fail.
-
-    Restarting only the server would not help, because this process would give it the same password.
-    """
+    """Restarting only the server would not help, because this process would give it the same password."""
     name = repr(derived_database().alias) if node.is_derived else 'of NODE["DATABASE_URL"]'
     failure = ""
 
@@ -140,7 +133,7 @@ def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -
 
 @contextmanager
 def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
-    """Fail the command after a refusal. The guard stops the worker gracefully, so the block itself raises nothing."""
+    """The guard stops the worker gracefully, so the block itself raises nothing."""
     try:
         yield
     finally:

@@ -14,7 +14,7 @@ from orbit_sdk.credentials import Credentials
 
 
 def main_credentials() -> Credentials | None:
-    """Return the credentials of the main backend, or None if only the environment can name its server."""
+    """Return None if only the environment can name the main backend's server."""
     backend = main_backend()
     # With DEBUG, a backend whose OPTIONS name no server can still use the development server.
     if backend is None or not (is_in_options(backend.options) or settings.DEBUG):
@@ -23,10 +23,7 @@ def main_credentials() -> Credentials | None:
 
 
 def project_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Return the backend's credentials. Raises ConfigError.
-
-    It makes no query or request, so it works during an import and in a coroutine.
-    """
+    """This makes no query or request, so it works during an import and in a coroutine."""
     node = node_options(options)
     if node is None:
         return find_credentials(options)

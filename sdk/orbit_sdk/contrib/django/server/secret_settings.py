@@ -1,7 +1,6 @@
 """Hides the secrets in `OPTIONS["NODE"]` from Django's error mail and debug page.
 
-Django hides a setting by its name, and no rule of its own matches `DATABASE_URL`. Each value is therefore replaced with
-a `Secret`, an equal string with another `repr`, which works with any exception reporter filter.
+No rule of Django's matches `DATABASE_URL`. A `Secret` in its place works with any exception reporter filter.
 """
 
 import os
@@ -29,7 +28,6 @@ def hide_secret_settings() -> None:
 
 
 def _hide_in_other_settings(secrets: list[Secret]) -> None:
-    """Hide each setting that contains one of the secrets, such as a DATABASE_URL that TASKS was built from."""
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
     module_settings = vars(module) if module else {}
     for name, value in module_settings.items():
@@ -38,7 +36,6 @@ def _hide_in_other_settings(secrets: list[Secret]) -> None:
 
 
 def _hide_in_requests(secrets: list[Secret]) -> None:
-    """From now on, hide the environment variables with these secrets, or with Orbit's own, in each request."""
     variables = [
         name
         for name, value in os.environ.items()
@@ -46,7 +43,7 @@ def _hide_in_requests(secrets: list[Secret]) -> None:
     ]
 
     def hide_variables(environ: MutableMapping[str, object] | None = None, **kwargs: object) -> None:
-        """Hide the variables in `request.META`, into which `runserver` and other servers copy the environment."""
+        """`runserver` and other servers copy the environment into `request.META`."""
         for name in variables:
             if environ is not None and isinstance(environ.get(name), str):
                 environ[name] = Secret(environ[name])
@@ -63,7 +60,6 @@ def hide_secrets(options: object) -> list[Secret]:
 
 
 def _hide(container: MutableMapping[object, object], name: object) -> list[Secret]:
-    """Replace the secrets in `container[name]`, at any depth, and return them."""
     value = container[name]
     if isinstance(value, Mapping):
         members = value if isinstance(value, MutableMapping) else dict(value)
@@ -76,7 +72,6 @@ def _hide(container: MutableMapping[object, object], name: object) -> list[Secre
 
 
 def _is_secret(name: str, value: str) -> bool:
-    """Return whether the value may be a URL with a login, or the name is that of a secret."""
     return "@" in value or (bool(value) and name.endswith(_SECRET_SUFFIXES))
 
 

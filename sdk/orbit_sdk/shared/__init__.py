@@ -1,7 +1,7 @@
 """Code that both the SDK and the server contain, because neither package requires the other.
 
-The server has this folder as `tasks_app.shared`: a symbolic link in a checkout, and a copy in its wheel. Modules here
-therefore import nothing else from Orbit, and import each other by relative names. They do not import Django either.
+The server has this folder as `tasks_app.shared`. Modules here therefore import each other by relative names, and import
+nothing else from Orbit, nor Django.
 
 - A *declaration* is a `Message` class that describes a request, a document or a *frame* (one WebSocket message).
 - A *replay* is a new task that repeats an ended one, its *original*.

@@ -1,10 +1,6 @@
-"""Lets ordered reads skip the dead rows that an old snapshot keeps (docs/internals/decisions/indexes.md).
+"""Lets ordered reads skip the dead rows that an old snapshot keeps on PostgreSQL (docs/internals/decisions/indexes.md).
 
-While a dump or a report holds a snapshot, PostgreSQL keeps every row version that has ended since. Those dead rows pile
-up at the start of the index ranges that Orbit polls, and each poll would have to pass them all.
-
-A *bookmark* stores the *place* of a range's first live row, in any form that its reader chooses. There are bookmarks
-only on PostgreSQL, and only while a snapshot is old.
+A bookmark stores the *place* of a range's first live row, in any form that its reader chooses.
 """
 
 import time
@@ -15,15 +11,13 @@ from typing import Any, Final, TypeVar
 
 Place = TypeVar("Place")
 
-CHECK_SECONDS: Final = 10.0  # between two searches for an old snapshot
-UNUSED_SECONDS: Final = 60.0  # after which a bookmark is dropped
+CHECK_SECONDS: Final = 10.0
+UNUSED_SECONDS: Final = 60.0
 _CHECKS_UNTIL_OLD: Final = 2  # A snapshot can be old if it already existed this many checks ago.
 _TRANSACTIONS_MIN: Final = 100  # If fewer have begun since a snapshot, it keeps too few dead rows to matter.
 
-# Returns the next transaction ID, and the age (in transactions) of the oldest ID that a session or a replication slot
-# still needs. Writers in other databases also keep dead rows. The query sees them indirectly, because they hold back
-# the snapshot of its own session. `datname IS NULL` includes the sessions of PostgreSQL's standby servers, which have
-# no database.
+# Returns the next transaction ID, and the age of the oldest ID that a session or a replication slot still needs.
+# Writers in other databases show indirectly, in this session's own snapshot. Standbys' sessions have no `datname`.
 _HORIZON: Final = """
     SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, GREATEST(
         (SELECT MAX(age(backend_xmin)) FROM pg_stat_activity WHERE (datname IS NULL OR datname = current_database())
@@ -52,8 +46,7 @@ class Bookmarks:
     def place(self, name: Hashable, find: Callable[[Place | None], Place]) -> Place | None:
         """Return where a read of the range `name` may start, or None for the beginning. Sends no statement.
 
-        Each `refresh` calls `find` with the previous place, and stores the place that it returns. A row that is
-        committed below a bookmark stays hidden until then.
+        Each `refresh` calls `find` with the previous place. A row committed below a bookmark stays hidden until then.
         """
         if not self.has_old_snapshot:
             return None
@@ -62,7 +55,7 @@ class Bookmarks:
         return bookmark.place
 
     def refresh(self) -> None:
-        """Find every place again. An error drops all bookmarks, because an outdated one could hide rows."""
+        """An error drops all bookmarks, because an outdated one could hide rows."""
         try:
             if time.monotonic() >= self._check_at:
                 self.check_snapshots()

@@ -32,8 +32,7 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     # Releases can derive different keys for `unique=True`, so only the fact that the key is derived counts.
     if is_derived(options["unique_key"]):
         options["unique_key"] = True
-    # The hash for `sequence_key` comes last, and only a task in a sequence has it. It brings the digest to the 128
-    # characters of its column, so `sequence_on_failure` has no room for a hash of its own, and is included in this one.
+    # This last, optional hash fills the column's 128 characters, so it includes `sequence_on_failure`.
     sequence_key = options.pop("sequence_key")
     if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]
@@ -41,7 +40,7 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
 
 
 def different_options(first: str | None, second: str | None) -> list[str] | None:
-    """Return the names of the options in which two digests differ, or None unless both are of the same call."""
+    """Return None unless both digests are of the same call."""
     if first is None or second is None or first[:_CALL_DIGITS] != second[:_CALL_DIGITS]:
         return None
     different = []

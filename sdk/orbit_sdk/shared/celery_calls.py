@@ -1,8 +1,7 @@
 """Decides what people may see of a Celery task's payload.
 
-A Celery caller hides arguments by giving its own descriptions of them, `argsrepr` and `kwargsrepr`. Orbit then shows
-only those. `contrib/celery/messages.py` has the payload's shapes. An encoded body is never decoded, because it may be a
-pickle.
+A caller hides arguments by giving its own `argsrepr` and `kwargsrepr`, and Orbit then shows only those. An encoded body
+is never decoded, because it may be a pickle.
 """
 
 import json
@@ -12,8 +11,8 @@ from typing import Any, NamedTuple
 
 VERSION = "celery"  # of the handler of every Celery task
 REPRS = ("argsrepr", "kwargsrepr")
-# The admin sites look for these texts in SQL, so that a search cannot match hidden arguments. The payload of every
-# Celery task contains MESSAGE_MARK. It also contains SHOWN_MARK if its sender has found that nothing is hidden.
+# The admin sites look for these texts in SQL, so that a search cannot match hidden arguments. Every Celery payload has
+# the first, and one that hides nothing has the second too.
 MESSAGE_MARK, SHOWN_MARK = '"celery":{"reference":"', '"hidden":false,"headers":{'
 
 
@@ -22,11 +21,11 @@ class CeleryCall(NamedTuple):
     argsrepr: str
     kwargsrepr: str
     is_hidden: bool  # The payload may contain something that its caller has hidden.
-    has_json: bool  # The payload has the members `args` and `kwargs`.
+    has_json: bool
 
 
 def celery_call(payload: str) -> CeleryCall | None:
-    """Parse the payload of a Celery task. Return None for any other text, including a truncated payload."""
+    """Return None for any text but a whole payload of a Celery task."""
     if '"celery"' not in payload:
         return None
     try:
@@ -54,7 +53,6 @@ def hides_arguments(payload: str) -> bool:
 
 
 def shown_payload(payload: str) -> str:
-    """Return the payload, or only the caller's descriptions if it has hidden arguments."""
     call = celery_call(payload)
     if call is None or not call.is_hidden:
         return payload
@@ -83,7 +81,7 @@ def signatures_in(value: object) -> Iterator[dict[str, Any]]:
 
 
 def parts_of(value: object) -> Iterator[object]:
-    """Yield the value and all the keys and items in it. A value that is sent as a pickle can contain itself."""
+    """A value that is sent as a pickle can contain itself."""
     pending, seen = [value], set()
     while pending:
         part = pending.pop()

@@ -9,12 +9,8 @@ Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]
 
 
 def with_continued_originals(select: Select, task_id: str, *, table_prefix: str = "") -> list[str]:
-    """Return the task's ID, followed by those of the originals whose children count as its own.
-
-    Unless it starts over, a replay does not submit its original's children again.
-    """
-    # A replay that 1.10.0 has stored lacks `first_task_id`. It continues its original if it has inherited a step, which
-    # has attempt 0.
+    """Unless it starts over, a replay does not submit its original's children again, so they count as its own."""
+    # A replay of 1.10.0 lacks `first_task_id`. It continues its original if it has inherited a step, with attempt 0.
     copied = f"SELECT 1 FROM {table_prefix}orbit_step s WHERE s.task_id = %s AND s.attempt = 0 AND s.state = 'DONE'"
     original = f"SELECT replayed_from FROM {table_prefix}orbit_task WHERE task_id = %s AND replayed_from IS NOT NULL"
     task_ids = [task_id]
@@ -29,8 +25,7 @@ def with_continued_originals(select: Select, task_id: str, *, table_prefix: str 
 def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> dict[str, int]:
     """Count the direct children, each in the state of its latest replay.
 
-    A child's replay gets a link in `orbit_child` only if the parent was still unfinished. So the count ignores those
-    links, and finds every replay through its original.
+    A replay is linked in `orbit_child` only if the parent was unfinished, so each is found through its original.
     """
     columns = "t.state, t.replayed_as, COUNT(*)"
     tasks = f"{table_prefix}orbit_task t"
@@ -40,7 +35,7 @@ def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> d
     states: Counter[str] = Counter()
 
     def count_tasks(source: str, ids: Sequence[str]) -> list[str]:
-        """Add the tasks in `source` to `states`, except those that were replayed. Return the IDs of their replays."""
+        """Count the tasks that were not replayed, and return the IDs of the others' replays."""
         replay_ids = []
         for state, replayed_as, count in select(f"SELECT {columns} FROM {source} GROUP BY 1, 2", ids):
             if replayed_as is not None:

@@ -1,4 +1,4 @@
-"""Reports a management command's database failure in one line. Only the command line uses it, not `call_command()`."""
+"""Reports a management command's database failure in one line, on the command line only."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def database_errors_in_one_line(command_error: type[Exception], *failures: type[Exception]) -> Iterator[None]:
-    """Turn `failures` into Django's `command_error`, which has no traceback unless `--traceback` is given."""
+    """Django's `command_error` has no traceback unless `--traceback` is given."""
     try:
         yield
     except failures as error:

@@ -28,7 +28,6 @@ _RANGE: Final = re.compile(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>0*[1-9]\d*
 
 
 def check_cron(expression: str) -> None:
-    """Raise ValueError, with the reason, if Orbit would refuse the expression."""
     if len(expression) > LENGTH_MAX:
         raise ValueError(f"must be at most {LENGTH_MAX} characters long")
     try:
@@ -40,7 +39,6 @@ def check_cron(expression: str) -> None:
 
 
 def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
-    """The times after `moment` that match, in the time zone of `moment`."""
     fields = standard_form(expression)
     try:
         return iter(CronSim(fields, moment))
@@ -60,7 +58,6 @@ def is_time_zone(name: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def time_zone(name: str) -> tzinfo:
-    """The zone with this name, in any letter case. Raises ValueError if Orbit does not accept the name."""
     # Check the list first, so that a directory name or a path traversal never reaches the file system.
     if not is_time_zone(name):
         raise ValueError("is not the name of a time zone, such as Europe/Berlin or UTC")
@@ -80,10 +77,7 @@ def _zone_names() -> dict[str, str]:
 
 
 def standard_form(expression: str) -> str:
-    """Returns five upper-case fields separated by spaces. Raises ValueError if the expression has another shape.
-
-    The values in the fields are not validated here.
-    """
+    """Return five upper-case fields, whose values are not validated. Raises ValueError for another shape."""
     text = expression.strip(" \t\r\n").replace("\t", " ")
     if not (text.isascii() and text.isprintable()):
         raise ValueError("must be one line of ASCII characters")
@@ -100,7 +94,7 @@ def standard_form(expression: str) -> str:
 
 
 def _named_field(field: str, names: Sequence[str], lowest: int) -> str:
-    """Rewrites the month or weekday field. `lowest` is the number of the first name."""
+    """`lowest` is the number of the first name."""
     for name in names:
         field = field.replace(name, name[:3])
     return ",".join(_unwrapped(term, names, lowest) for term in field.split(","))
@@ -113,7 +107,7 @@ def _unwrapped(term: str, names: Sequence[str], lowest: int) -> str:
         return term
     numbers = {name[:3]: number for number, name in enumerate(names, lowest)}
     first, last = (int(end) if end.isdecimal() else numbers.get(end) for end in (match["first"], match["last"]))
-    # Only a valid range whose end is below its start wraps. The upper bound also admits 7 as a weekday, for Sunday.
+    # The upper bound also admits 7 as a weekday, for Sunday.
     if first is None or last is None or not lowest <= last < first <= len(names):
         return term
     # Count on past the end, and fold the numbers back: FRI-MON is 5 to 8, which gives FRI,SAT,SUN,MON.

@@ -1,11 +1,11 @@
-"""The vocabulary in which a request, a document or a frame is declared, and the check of its values.
+"""The vocabulary of declarations, and the check of their values.
 
-A declaration is a `Message`. Its fields have two kinds of requirement, which callers may answer differently:
+A field has two kinds of requirement, which callers may answer differently:
 
-- *Structure*: the members, their JSON types, and the annotations `count` and `form`. `decoding.py` checks it.
+- *Structure*: the members, their JSON types, and the annotations `count` and `form`. Decoding checks it.
 - *Values*: the annotations that `rule` makes, and the method `conflicts`. `value_faults` checks them.
 
-Each annotation also has its JSON Schema keywords, from which the published schemas are derived.
+The published schemas are derived from each annotation's JSON Schema keywords.
 """
 
 import json
@@ -38,7 +38,6 @@ class Fault(NamedTuple):
     is_too_large: bool = False  # The API has a separate error code for this.
 
     def at(self, path: str) -> Fault:
-        """Return the fault of a value that is at `path` in its document."""
         separator = "." if path and self.field and not self.field.startswith("[") else ""
         return self._replace(field=f"{path}{separator}{self.field}")
 
@@ -65,12 +64,11 @@ def doc(description: str) -> Meta:
 
 
 def count(lowest: int, highest: int) -> Meta:
-    """The number of an array's elements, as part of the structure."""
     return Meta(min_length=lowest or None, max_length=highest)
 
 
 def form(pattern: str, reason: str) -> Meta:
-    """The form of a string, as part of the structure. `pattern` must match all of it."""
+    """`pattern` must match the whole string."""
     published = {"pattern": f"^{pattern}$"}  # JSON Schema has no `\Z`, and Python's `$` allows a final line break.
     return Meta(pattern=rf"^{pattern}\Z", extra={"reason": reason}, extra_json_schema=published)
 
@@ -97,7 +95,6 @@ def length(lowest: int, highest: int) -> Meta:
 
 
 def at_most(highest: int) -> Meta:
-    """The number of an array's elements, as a rule for its value."""
     fault = Fault("", f"must have at most {highest} elements", {"maximum": highest})
     return rule(lambda elements: None if len(elements) <= highest else fault, maxItems=highest)
 
@@ -109,7 +106,6 @@ def choice(values: Iterable[str]) -> Meta:
 
 
 def matching(pattern: str, reason: str) -> Meta:
-    """Like `form`, as a rule for the value."""
     matches = re.compile(pattern).fullmatch
     return rule(lambda text: None if matches(text) else Fault("", reason), pattern=f"^{pattern}$")
 
@@ -133,15 +129,11 @@ def printable(length_max: int) -> Meta:
 
 
 def printable_fault(text: str, *, length_max: int) -> str | None:
-    """Why `text` is not a printable name of 1 to `length_max` characters, as a sentence; None if it is one.
-
-    The only allowed space is U+0020, because two names that differ in the width of a space would look the same.
-    """
+    """The only allowed space is U+0020, because two names that differ in the width of a space would look the same."""
     if not text:
         return "must not be empty"
     if len(text) > length_max:
         return f"must be at most {length_max} characters long"
-    # `str.isprintable` is this very rule: it refuses the categories "other" and "separator", U+0020 excepted.
     if not text.isprintable():
         return "must not contain control, format, private or unassigned characters, or whitespace other than U+0020"
     if text.startswith(" ") or text.endswith(" "):
@@ -157,7 +149,6 @@ Revision = Annotated[str, form("[1-9][0-9]{0,18}", 'must be a revision: a decima
 
 
 def child_path(path: str, key: str) -> str:
-    """The path of member `key` of the object at `path`: `items[3].task.priority`."""
     if _PLAIN_KEY.fullmatch(key) is None:
         return f"{path}[{quote_key(key)}]"
     return f"{path}.{key}" if path else key
@@ -181,7 +172,7 @@ def unwrapped(info: inspect.Type) -> tuple[inspect.Type, Mapping[str, Any], bool
 
 
 def value_faults(message: Message, path: str = "", **rules: Meta) -> list[Fault]:
-    """Return every rule that the values of the message at `path` break. `rules` replace those of the named fields."""
+    """`rules` replace those of the named fields."""
     faults: list[Fault] = []
     for name, key, check in _field_checks(type(message)):
         value = getattr(message, name)

@@ -1,7 +1,7 @@
 """Decodes JSON as a declared type, and says which field has the wrong structure.
 
-msgspec decodes a sound document. Its errors are only text, and name one fault, so any other document is read again,
-member by member. Neither refuses duplicate keys: the server's `strict_json.py` does that first.
+msgspec's errors are only text, and name one fault, so a faulty document is read again, member by member. Duplicate keys
+are not refused here.
 """
 
 import re
@@ -22,15 +22,12 @@ _NUMBER_STARTS: Final = b"-0123456789"
 
 
 class Malformed(ValueError):
-    """A document does not have the declared structure."""
-
     def __init__(self, *faults: Fault) -> None:
         super().__init__(f"{faults[0].field}: {faults[0].reason}")
         self.faults = faults
 
 
 def decode[T](text: str, declaration: type[T], path: str = "") -> T:
-    """Return the valid JSON `text`, which is at `path` in its document, as the declared type. Raises Malformed."""
     decoder, info = _prepared(declaration)  # type: ignore[arg-type]
     value: T
     if r"\u0000" not in text:  # msgspec accepts it in any string.
@@ -42,7 +39,6 @@ def decode[T](text: str, declaration: type[T], path: str = "") -> T:
 
 
 def text_of(value: Raw | None) -> str | None:
-    """Return a JSON value exactly as it was sent."""
     return None if value is None else str(value, "utf-8")
 
 
@@ -101,7 +97,6 @@ def _read_word(raw: Raw, allowed: Collection[Any], path: str) -> str:
 
 
 def _read_object(raw: Raw, info: inspect.StructType, path: str) -> Any:
-    """Report unknown and missing members in one error."""
     members = _as(dict[str, Raw], raw, path, "must be an object")
     if info.tag_field is not None:  # The caller has chosen the declaration by it.
         members.pop(info.tag_field, None)

@@ -1,8 +1,4 @@
-"""Recognizes the unique keys that `unique=True` derives from a call's arguments.
-
-Releases can derive different keys from one call. Under a repeated idempotency key, the payloads decide whether two
-calls are the same, so a difference between two derived keys is no conflict.
-"""
+"""Recognizes the keys of `unique=True`. Releases can derive different ones from one call, which is no conflict."""
 
 import re
 

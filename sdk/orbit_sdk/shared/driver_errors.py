@@ -1,6 +1,6 @@
 """Reads the errors of database drivers, and the errors of Django that wrap them, without importing either."""
 
-# PostgreSQL's refusals are recognized by their text, because libpq gives no SQLSTATE for a failure to connect.
+# libpq gives no SQLSTATE for a failure to connect.
 _LOGIN_REFUSED_TEXTS = ("authentication failed", "is not permitted to log in")
 # The error numbers of MariaDB and MySQL for denied access (the first three), an expired password and a locked account.
 _LOGIN_REFUSED_CODES = (1044, 1045, 1698, 1862, 3118, 4151)

@@ -1,4 +1,4 @@
-"""The kinds and limits of recorded endings, which servers and workers share (docs/internals/decisions/workflows.md)."""
+"""The kinds and limits of recorded endings (docs/internals/decisions/workflows.md)."""
 
 import enum
 from datetime import timedelta
@@ -13,6 +13,6 @@ WATCH_PERIOD = timedelta(days=30)
 class EndingKind(enum.StrEnum):
     """Why a worker must learn of an ending."""
 
-    FAILURE = "FAILURE"  # A task of a watched handler has failed, expired or been canceled: for `on_failure`.
-    SETTLEMENT = "SETTLEMENT"  # A reconciliation has ended a task: for `on_settled`.
-    CELERY = "CELERY"  # A Celery task has ended or become UNKNOWN, or has had another event since.
+    FAILURE = "FAILURE"
+    SETTLEMENT = "SETTLEMENT"
+    CELERY = "CELERY"

@@ -8,10 +8,7 @@ from collections.abc import Callable
 
 
 class ExitTimer:
-    """Once its time is up, calls `before_exit` and ends the process with `status`, whatever other threads are doing.
-
-    Create it before the interpreter begins to exit, because no thread can be started after that.
-    """
+    """Create this before the interpreter begins to exit, because no thread can be started after that."""
 
     def __init__(self, status: int, *, before_exit: Callable[[], None] = lambda: None) -> None:
         self._status = status

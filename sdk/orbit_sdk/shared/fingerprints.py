@@ -1,8 +1,5 @@
 """Tells a copy of a database from the original, by a fingerprint that is stored in it and so is copied with it.
 
-A staging site that starts from a dump of production, for example, must not act as if it were production. But a failover
-or a new secret key must not look like a copy. So a fingerprint records several facts, which `is_copy_of` compares:
-
 - The *place* identifies the database in a way that all its replicas share. If it differs, this is a copy.
 - The *cluster* is one PostgreSQL installation with its standbys. If it differs, this is a copy too.
 - The *server* is the running database server, and the *keys* are digests of the program's secret keys. A failover
@@ -18,7 +15,7 @@ from pathlib import Path
 from typing import Protocol, Self
 
 CHECK_SECONDS = 1.0  # for how long a running process relies on a comparison
-HISTORY_MAX = 256  # how many servers, and how many keys, are stored; a process adds its own again if dropped
+HISTORY_MAX = 256  # of servers, and of keys; a process adds its own again if dropped
 OUTBOX_VARIABLE = "_ORBIT_PROJECT_OUTBOX"  # A project passes its fingerprint in it to the server's `orbit_recover`.
 _LOADED = " loaded "  # separates a MySQL server from the time at which its table was created
 
@@ -38,11 +35,11 @@ class Connection(Protocol):
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """What identifies a database. Each list has alternatives: two lists match if they have one member in common."""
+    """Each list has alternatives: two lists match if they have one member in common."""
 
-    places: list[str]  # such as the database's name or a table's object ID, which every replica has too
-    servers: list[str]  # descriptions of the running database server, which a failover changes
-    keys: list[str] = field(default_factory=list)  # digests
+    places: list[str]
+    servers: list[str]
+    keys: list[str] = field(default_factory=list)
     clusters: dict[str, str] = field(default_factory=dict)  # IDs by major version, because pg_upgrade changes the ID
 
     @classmethod
@@ -62,10 +59,7 @@ class Fingerprint:
         return not self._is_on_server_of(stored) and set(self.keys).isdisjoint(stored.keys)
 
     def _is_on_server_of(self, stored: Self) -> bool:
-        """Return whether the stored fingerprint lists this server.
-
-        Release 1.5.0 stores a MySQL server without the table's creation time, so such a server is compared without it.
-        """
+        """Release 1.5.0 stores a MySQL server without the table's creation time, so that is compared without it."""
         servers = self.servers
         has_times = any(_LOADED in server for server in stored.servers)
         if not has_times:
@@ -73,14 +67,10 @@ class Fingerprint:
         return any(server in stored.servers for server in servers)
 
     def added_to(self, stored: Self) -> Self:
-        """Return the stored fingerprint with this one's server, keys and clusters added.
-
-        Storing it keeps a failover today and a key rotation next month from adding up to a copy.
-        """
+        """Storing the result keeps a failover today and a key rotation next month from adding up to a copy."""
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         merged = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
-        # The places are replaced only if something else has changed. Containers can mount one SQLite file at different
-        # paths, and would otherwise keep overwriting each other's places.
+        # Containers can mount one SQLite file at different paths, and must not keep overwriting each other's places.
         return stored if merged == stored else replace(merged, places=self.places)
 
 
@@ -92,11 +82,7 @@ def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[b
 
 
 def _postgresql(connection: Connection, table: str) -> Fingerprint:
-    """Read a PostgreSQL fingerprint, in which the place is the table's object ID.
-
-    Standbys and pg_upgrade keep that ID. Loading a dump assigns another, even in the same database.
-    """
-    # `instance` has the server's own address and port, and the time at which its statistics were last reset.
+    """The place is the table's object ID, which standbys and pg_upgrade keep, and loading a dump changes."""
     database_id, name, table_id, started_at, version, may_read_cluster, branch, instance = _row(
         connection,
         "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
@@ -110,20 +96,15 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
     clusters = {"neon": str(branch)} if branch else {}
     if may_read_cluster:
         clusters[str(version)] = str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
-    # A PostgreSQL server has no name, so it is described in two ways, of which one must match. The first is its start
-    # time. The second survives a clean restart: its address, with the time at which its statistics were last reset.
-    # An address alone proves nothing, because `localhost` or `db` exists everywhere. But a server that starts from a
-    # base backup or a snapshot resets its statistics.
+    # A server has no name, so it is known by its start time or, after a clean restart, by its address and the last
+    # reset of its statistics. An address such as `db` exists everywhere, but a server from a backup resets them.
     servers = [f"started {started_at}", f"{_address(connection)} reaches {instance}"]
     places = [f"{table_id} in {database_id}", f"{table_id} in {name}"]
     return Fingerprint(places, servers, clusters=clusters)
 
 
 def _mysql(connection: Connection, table: str) -> Fingerprint:
-    """Read a MariaDB or MySQL fingerprint, in which the server includes the time of the table's creation.
-
-    Containers can have the same host name in each environment, but a clone's table was created later.
-    """
+    """Containers can have the same host name in each environment, but a clone's table was created later."""
     name, *server, created_at = _row(
         connection,
         "SELECT DATABASE(), @@hostname, @@port, @@server_id, (SELECT UNIX_TIMESTAMP(create_time)"

@@ -1,4 +1,4 @@
-"""Recognizes the idempotency keys of `on_failure` and `on_settled` tasks, for the server and the SDK."""
+"""Recognizes the idempotency keys of follow-up tasks."""
 
 import re
 

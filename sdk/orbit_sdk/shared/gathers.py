@@ -1,10 +1,7 @@
-"""Builds the idempotency keys of a gather's children, and the records of a gather that has not submitted all of them.
-
-A *part* is a step record that lists some of the children, by their position in the gather.
+"""Builds the idempotency keys of a gather's children, and its *parts*: step records that list some of the children.
 
 A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
-gather they belong to. Those keys contain the parent's ID, so a replay, which is a new task, would submit the children
-again. To prevent that, Orbit gives the replay a part that lists them.
+gather they belong to. Those contain the parent's ID, so a replay gets a part instead of submitting them again.
 """
 
 import re
@@ -19,10 +16,7 @@ from typing import Any, Self
 def unrecorded_parts(
     parent_id: str, children: Mapping[str, str], steps: Collection[str], result_of: Callable[[str], Any]
 ) -> dict[str, dict[str, Any]]:
-    """Return new parts, by step name, for the gathered children that none of the parent's `steps` lists.
-
-    `children` has task IDs by idempotency key. `result_of` returns the stored result of a step.
-    """
+    """Return new parts, by step name, for the `children` (task IDs by key) that none of the parent's `steps` lists."""
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
     recorded_gathers = {_digest(name) for name in steps}
     task_ids_by_gather: dict[str, dict[int, str]] = defaultdict(dict)
@@ -33,20 +27,18 @@ def unrecorded_parts(
 
     parts = {}
     for gather, task_ids in sorted(task_ids_by_gather.items()):
-        # Drop the children that recorded parts list. The new part gets the first unused number.
         part_number = 1
         while (name := _part_name(gather, part_number)) in steps:
             for position in _positions_in(result_of(name), task_ids):
                 del task_ids[position]
             part_number += 1
         if task_ids:
-            # The keys do not show what the gather's list of children was, so the part has an empty `order`.
             parts[name] = GatherPart(parent_id, "", dict(sorted(task_ids.items()))).encode()
     return parts
 
 
 def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
-    """Return the positions of the tasks that a stored part lists. A worker may have stored any value under its name."""
+    """A worker may have stored any value under a part's name."""
     ids = part.get("ids") if isinstance(part, dict) else None
     is_packed = isinstance(ids, str) and len(ids) % 4 == 0 and re.fullmatch(r"[A-Za-z0-9+/]+={0,2}", ids)
     listed_ids = set(unpacked(str(ids))) if is_packed else set()
@@ -62,7 +54,6 @@ def remaining_parts(
 
 
 def is_record_of(gather: str, step: str) -> bool:
-    """Whether the step with this name is the gather's own record, or one of its parts."""
     return step == gather or re.fullmatch(rf"part \d+ of gather {_digest(gather)}", step) is not None
 
 

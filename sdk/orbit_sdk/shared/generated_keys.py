@@ -1,11 +1,8 @@
 """Generates and recognizes the idempotency keys of calls that name none.
 
-The form of a generated key tells the server that no later call will use the same key. A *direct* key belongs to a call
-that was sent straight to Orbit. An *outbox* key has a different form, because a relay can resend its call for as long
-as the outbox entry is pending.
-
-A *workflow* key is the exception. A workflow derives it again in each attempt, and it names the task that began the
-workflow. It stands for the same call whatever the submission contains.
+A key's form tells the server how it can be repeated. A *direct* key is not used again, and an *outbox* key only while
+its entry is pending. A *workflow* key is derived again in each attempt, and stands for the same call whatever the
+submission contains.
 """
 
 import hashlib
@@ -17,7 +14,7 @@ _OUTBOX = "django:orbit-outbox:"  # Every SDK release treats a key that begins w
 _WORKFLOW = "django:orbit-workflow:"
 _WORKFLOW_KEY = re.compile(rf"(?:(?P<label>[0-9a-f-]{{36}}):)?{_WORKFLOW}(?P<task_id>[0-9a-f]{{32}}):[0-9a-f]{{32}}")
 _CHILD_KEY = re.compile(r"child:(?P<task_id>[0-9a-f]{32}):.+")
-_LABEL = "[!-~]{1,85}"  # visible ASCII characters; 85 keeps the whole key within the limit of 128
+_LABEL = "[!-~]{1,85}"  # This keeps the whole key within the limit of 128 characters.
 _RANDOM = "[A-Za-z0-9_-]{22}"  # the form of `secrets.token_urlsafe(16)`
 
 
@@ -32,7 +29,7 @@ def new_outbox_key(label: str = "") -> str:
 
 
 def workflow_key(first_task_id: str, call: str) -> str:
-    """Return the key of one call of a workflow. `call` is any text that tells it from the workflow's other calls."""
+    """`call` is any text that tells the call from the workflow's others."""
     return f"{_WORKFLOW}{first_task_id}:{hashlib.sha256(call.encode(errors='backslashreplace')).hexdigest()[:32]}"
 
 

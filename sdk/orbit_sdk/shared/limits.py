@@ -1,10 +1,9 @@
-"""The fixed limits that both the SDK and the server check. Each has them in its own module `limits`."""
+"""The fixed limits that both the SDK and the server check."""
 
 KIB = 1024
 BODY_BYTES_MAX = 384 * KIB
 BATCH_BODY_BYTES_MAX = 512 * KIB
-# The levels of {"items": [{"task": …}]}. They do not count toward the limit on nesting, so that a task may be nested as
-# deeply in a batch as alone.
+# The levels of {"items": [{"task": …}]} do not count, so that a task may be nested as deeply in a batch as alone.
 BATCH_ENVELOPE_LEVELS = 3
 PAYLOAD_BYTES_MAX = 256 * KIB
 RESULT_BYTES_MAX = 256 * KIB
@@ -21,7 +20,6 @@ WAIT_MS_MAX = 30_000  # of a long poll
 PAGE_LIMIT_MIN, PAGE_LIMIT_MAX = 1, 200
 BATCH_ITEMS_MIN, BATCH_ITEMS_MAX = 1, 32
 REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX = 1, 500
-# A namespace's policy is STRICT, where the higher priority always goes first, or AGED, where waiting tasks catch up.
 STRICT_PRIORITY_MIN, STRICT_PRIORITY_MAX = -9, 9
 AGED_PRIORITY_MIN, AGED_PRIORITY_MAX = 0, 9
 ATTEMPT_TIMEOUT_MS_MIN, ATTEMPT_TIMEOUT_MS_MAX = 100, 86_400_000
@@ -39,7 +37,7 @@ START_RATE_STARTS_MAX = 1_000_000
 START_RATE_PER_MS_MAX = 2_678_400_000  # 31 days
 DEBOUNCE_WAIT_MS_MAX = 86_400_000  # 1 day
 
-# The worker protocol. A frame is one WebSocket message, and `hello` is the first that a worker sends.
+# The worker protocol.
 FRAME_BYTES_MAX = 1024 * KIB
 CAPACITY_MIN, CAPACITY_MAX = 1, 1000  # the tasks that one worker has at a time, including prefetched ones
 HELLO_QUEUES_MAX = 512

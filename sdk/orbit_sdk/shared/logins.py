@@ -63,7 +63,7 @@ class Login:
 
 @dataclass(frozen=True)
 class Request:
-    """A request as the server receives it. `path` is percent-decoded and has no prefix."""
+    """`path` is percent-decoded and has no prefix."""
 
     method: str
     path: str
@@ -77,7 +77,6 @@ class Request:
 
 
 def sign(login: Login, request: Request, keys: Iterable[str], *, now: float | None = None) -> str:
-    """Return the value of HEADER."""
     claims = {**asdict(login), "request": request.digest(), "signed_at": int(time.time() if now is None else now)}
     encoded = base64.urlsafe_b64encode(json.dumps(claims).encode()).decode()
     return ".".join([encoded, *(_signature(key, encoded) for key in keys)])
@@ -101,7 +100,7 @@ def _signature(key: str, encoded: str) -> str:
 
 
 def _read(encoded: str, request: Request) -> Login:
-    """Decode claims whose signature is valid, and check their form, age and request. Raises LoginRefused."""
+    """Check the form, age and request of claims whose signature is valid."""
     try:
         claims = json.loads(base64.urlsafe_b64decode(encoded))
         login = Login(claims["user_id"], claims["user_name"], Role(claims["role"]), claims["prefix"], claims["origin"])

@@ -10,13 +10,12 @@ from typing import Any
 from .mysql_schema_changes import change_table, changed_table, describe_blockers
 
 POLL_SECONDS = 1.0  # shorter than a migration's lock timeout, so that a blocker is seen before the wait ends
-REPEAT_SECONDS = 30.0  # the least time between two reports of the same line
+REPEAT_SECONDS = 30.0
 RETRY_PAUSE_SECONDS = 3  # lets the queries run that waited behind a schema change
 _SCHEMA_CHANGE = re.compile(r"(ALTER|COMMENT|CREATE|DROP)\s")
 
-# Behind a pooler, the migration's process ID is unknown. So this finds each session (`own`) that waits for a stronger
-# lock than ordinary reads and writes take, and lists its blockers (`other`). An index build waits for `virtualxid`.
-# The text of a blocker's query is left out, because it can contain the project's data.
+# Behind a pooler, the migration's process ID is unknown. So this lists the blockers of each session that waits for a
+# stronger lock than reads and writes take. A blocker's query is left out, because it can contain the project's data.
 _POSTGRESQL_BLOCKERS = """
     SELECT DISTINCT other.pid, other.usename, other.application_name, date_trunc('second', other.xact_start)::text,
         CASE WHEN other.pid IN (SELECT pid FROM pg_stat_progress_vacuum) THEN wanted.relation::regclass::text END
@@ -31,14 +30,12 @@ _POSTGRESQL_BLOCKERS = """
 class WaitReporter:
     """A Django execute wrapper that reports what blocks a schema change.
 
-    PostgreSQL shows a blocker only during the wait, so a thread watches. On MariaDB and MySQL, the wrapper keeps lock
-    waits short, and `pause` reports the blocker after a failure.
+    PostgreSQL shows a blocker only during the wait, so a thread watches. Elsewhere, `pause` reports after a failure.
     """
 
     def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
         self._quiet_until: dict[str, float] = {}
-        # On MariaDB and MySQL, the table that a statement has yet to change. After a failure, `pause` reports on it.
         self._unchanged_table: str | None = None
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:

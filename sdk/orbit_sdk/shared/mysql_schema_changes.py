@@ -1,8 +1,7 @@
 """Changes MariaDB and MySQL tables while they are in use.
 
-A schema change needs an exclusive lock on its table for a moment. While it waits for that lock, all queries of the
-table wait too. An *online* change, such as an index build, needs the lock twice: at its start and at its end. If it
-does not get the lock at the end, the database discards its work.
+While a change waits for its exclusive lock, all queries of the table wait too. An online change needs the lock at its
+start and at its end, and its work is discarded if it does not get it at the end.
 """
 
 import re
@@ -10,8 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 LOCK_SECONDS: Final = 1  # how long a change waits for the lock at its start
-# How long a change waits for the lock at its end. Orbit's own transactions end sooner than this, and the queries that
-# wait behind the change for this long do not time out yet.
+# Orbit's own transactions end sooner than this, and the queries that wait behind the change do not time out yet.
 FINAL_LOCK_SECONDS: Final = 8
 
 # Error numbers of MariaDB and MySQL.
@@ -48,11 +46,10 @@ def changed_table(statement: str) -> str | None:
 
 
 def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any:
-    """Calls `execute`, which runs the statement, with short lock waits. `cursor` must bypass execute wrappers.
+    """Call `execute` with short lock waits. `cursor` must bypass execute wrappers.
 
-    The one setting `lock_wait_timeout` limits both the first and the final wait of an online change. To give them
-    different limits, a change that does nothing takes the lock first, with LOCK_SECONDS. Once it has succeeded, no
-    older transaction uses the table, so FINAL_LOCK_SECONDS applies only to transactions that begin later.
+    One setting limits both the first and the final wait. So a change that does nothing takes the lock first, with the
+    short limit. The longer one then applies only to transactions that begin later.
     """
     cursor.execute("SELECT @@lock_wait_timeout")
     (previous,) = cursor.fetchone()
@@ -67,10 +64,7 @@ def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any
 
 
 def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
-    """Describes what may lock the table, and lists the transactions that have been open for `open_seconds`.
-
-    By default, the database does not show which tables a transaction has used, so the list can include harmless ones.
-    """
+    """The database does not show which tables a transaction has used, so the list can include harmless ones."""
     cause = f"a transaction that has used the table {table}"
     try:
         with connection.cursor() as cursor:

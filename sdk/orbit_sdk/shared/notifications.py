@@ -1,9 +1,6 @@
-"""Sends and receives PostgreSQL's notifications on a session, which is a connection of psycopg 2 or 3.
+"""Sends and receives PostgreSQL's notifications on a *session*, a connection of psycopg 2 or 3.
 
-A notification is only a hint to poll early. All functions raise the driver's errors. They have no timeouts, except
-that `notify` gives up on a lock. Channels and payloads are Orbit's own text, without quotes or backslashes.
-
-So that a busy sender does not notify for every commit, it keeps a short *silence* after each notification.
+All functions raise the driver's errors. Channels and payloads are Orbit's own text, without quotes or backslashes.
 """
 
 import math
@@ -13,13 +10,11 @@ from typing import Any
 
 LONE_SECONDS = 0.015  # the usual silence
 STREAM_SECONDS = 0.2  # the longer silence of a busy sender, whose commits are less than LONE_SECONDS apart
-PAYLOADS_MAX = 1024  # If more notifications than this are unread, the oldest are dropped.
+PAYLOADS_MAX = 1024
 _IDLE = 0  # libpq's status outside a transaction
-# PostgreSQL keeps notifications until every listener has taken them, so a frozen listener would fill its queue. This
-# makes PostgreSQL disconnect a listener that has stopped reading, unless such a timeout is already set.
+# PostgreSQL keeps notifications until every listener has taken them, so a frozen listener would fill its queue.
 _DROP_IF_FROZEN = "SELECT set_config('tcp_user_timeout', '60s', false) WHERE current_setting('tcp_user_timeout') = '0'"
-# Any transaction that notifies holds a lock of the whole cluster during its commit. That commit may be waiting for a
-# database replica, so `notify` limits its own wait for the lock.
+# A transaction that notifies holds a lock of the whole cluster during its commit, which may be waiting for a replica.
 _NOTIFY = "SELECT set_config('lock_timeout', '250ms', true), pg_notify(%s, %s)"
 
 
@@ -35,10 +30,7 @@ def notify(session: Any, channel: str, payload: str = "") -> None:
 
 
 def subscribe(session: Any, channel: str) -> Subscription | None:
-    """Listen on the channel until the session, which must be idle, is closed.
-
-    Return None behind a connection pooler, because the pooler's other clients would inherit the LISTEN.
-    """
+    """Listen on an idle session. Return None behind a pooler, whose other clients would inherit the LISTEN."""
     with session.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         if cursor.fetchone()[0] != session.info.backend_pid:  # A pooler announces a process ID that it has made up.
@@ -49,10 +41,7 @@ def subscribe(session: Any, channel: str) -> Subscription | None:
 
 
 class Subscription:
-    """The notifications of a session, which its thread can still use for statements.
-
-    Call `receive` before waiting for `fileno` to become readable, because statements also read from the socket.
-    """
+    """Call `receive` before waiting for `fileno` to become readable, because statements also read from the socket."""
 
     def __init__(self, session: Any) -> None:
         self.received_at = -math.inf
@@ -68,7 +57,6 @@ class Subscription:
         return int(self._session.fileno())
 
     def receive(self) -> list[str]:
-        """Return the payloads since the last call, without waiting."""
         if self._is_psycopg3:
             self._session.pgconn.consume_input()
             while notification := self._session.pgconn.notifies():
@@ -88,11 +76,10 @@ class Subscription:
 
 
 class Throttle:
-    """Limits how often a process notifies: after each notification, it stays silent for a moment.
+    """Keeps a process silent for a moment after each notification.
 
-    A skipped notification is never sent later, so no timer is needed. Instead, the receiver polls during each silence,
-    and once after it. The class has no lock, because a forked process could inherit one that is held. A race between
-    threads only costs one more notification.
+    A skipped notification is never sent: the receiver polls during each silence, and once after it. There is no lock,
+    because a forked process could inherit a held one. A race only costs one more notification.
     """
 
     def __init__(self) -> None:

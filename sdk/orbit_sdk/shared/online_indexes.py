@@ -19,8 +19,7 @@ class OnlineIndexes:
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
         self._table = table
-        # All names are qualified with the schema. The database backend of Orbit's server sets its search path only in
-        # transactions, and a CONCURRENTLY statement cannot run in one.
+        # The server's backend sets its search path only in transactions, in which CONCURRENTLY cannot run.
         ((self._schema, size),) = self._rows(
             "SELECT relnamespace::regnamespace::text, pg_relation_size(oid) FROM pg_class WHERE oid = %s::regclass",
             table,
@@ -30,7 +29,6 @@ class OnlineIndexes:
         self._index_keyword = "INDEX CONCURRENTLY" if size and not connection.in_atomic_block else "INDEX"
 
     def replace(self, name: str, definition: str) -> None:
-        """Give an index a new definition: build a second one, drop the old one, and take over its name."""
         self.create(f"{name}_new", definition)
         self.drop(name)
         self._execute(f"ALTER INDEX {self._schema}.{name}_new RENAME TO {name}")  # This blocks no query.
@@ -42,8 +40,7 @@ class OnlineIndexes:
         self.drop(name)  # An interrupted build leaves an invalid index.
         create = "CREATE UNIQUE" if unique else "CREATE"
         target = f"{name} ON {self._schema}.{self._table} {definition}"
-        # A concurrent build waits for every older snapshot in the database, so a small table gets a plain build if its
-        # lock is free. `drop` needs no such shortcut, because a concurrent drop does not wait for snapshots.
+        # A concurrent build waits for every older snapshot, so a small table gets a plain one if its lock is free.
         if self._is_small and not self._connection.in_atomic_block:
             self._execute_unless_locked(f"{create} INDEX {target}")
         if not self._is_usable(name):
@@ -57,7 +54,7 @@ class OnlineIndexes:
         return bool(self._rows(query, f"{self._schema}.{name}"))
 
     def _execute_unless_locked(self, statement: str) -> None:
-        """Run the statement, unless it does not get its lock soon. Writes to the table queue up behind it meanwhile."""
+        """Writes to the table queue up behind the statement while it waits for its lock."""
         self._execute(
             f"DO $$ BEGIN SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {statement};"
             " EXCEPTION WHEN lock_not_available OR deadlock_detected THEN NULL; END $$"

@@ -10,7 +10,7 @@ from urllib.parse import urljoin
 # their names on an index may be somebody else's, so Orbit neither installs nor recommends them.
 PUBLISHED_FROM = ""
 
-# The placeholder for each package's checkout. The longer path must be replaced first, because it contains the other.
+# The longer path must be replaced first, because it contains the other.
 _PATHS = {"orbit-sdk": "/path/to/orbit/sdk", "orbit-server": "/path/to/orbit"}
 _RELATIVE_LINK = re.compile(r"(?P<image>!?)\[(?P<text>[^\[\]]*)\]\((?![a-z]+:)(?P<target>[^)\s]+)\)")
 _UNPUBLISHED_NOTICE = re.compile(r"^.*is not on PyPI.*\n", re.MULTILINE)
@@ -21,12 +21,12 @@ def is_published() -> bool:
 
 
 def pip_argument(package: str, version: str, extras: str = "") -> str:
-    """Return what a user gives pip to install the package. `extras` includes its brackets."""
+    """`extras` includes its brackets."""
     return f"{package}{extras}=={version}" if is_published() else f"{_PATHS[package]}{extras}"
 
 
 def package_description(readme: str, path: str, version: str) -> str:
-    """Return the text of the README at `path` in the repository, without relative links, which an index breaks."""
+    """Return the README without relative links, which an index breaks."""
 
     def replace_link(link: re.Match[str]) -> str:
         if not is_published():

@@ -26,13 +26,10 @@ _Handler = Callable[[int, FrameType | None], object] | int | None
 
 @contextmanager
 def stop_signals(callback: Callable[[], None] = lambda: None) -> Iterator[list[int]]:
-    """Record each request to stop during the block, and call `callback`. Does nothing outside the main thread.
+    """Yield a list of the requests to stop, and call `callback` for each. Does nothing outside the main thread.
 
-    The block receives a list, to which the signal number of each request is appended. Duplicates are ignored even
-    after the block, because an idle program can leave it before they arrive.
-
-    `callback` interrupts the main thread at any point, so it must take no lock: `Event.set()` would wait forever for an
-    `Event.wait()` that it has interrupted.
+    Duplicates are ignored even after the block, because an idle program can leave it before they arrive. `callback`
+    interrupts the main thread at any point, so it must take no lock, not even that of `Event.set()`.
     """
     requests = _Requests(callback)
     previous = handle_stop_signals(requests) if threading.current_thread() is threading.main_thread() else {}
@@ -55,10 +52,9 @@ def exit_on_stop_signal() -> Iterator[None]:
 
 
 def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
-    """Run `callback` in the event loop, once for each request, whichever thread receives the signal.
+    """Run `callback` in the event loop, once for each request.
 
-    This avoids `loop.add_signal_handler`. Closing the loop would remove such a handler, but duplicates must still be
-    ignored afterwards. A new request after the loop has closed gets the signal's default action.
+    Closing the loop would remove a handler of `loop.add_signal_handler`, but duplicates must still be ignored then.
     """
 
     def pass_to_loop() -> None:
@@ -74,11 +70,7 @@ def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]
 
 
 def handle_stop_signals(handler: _Handler) -> dict[int, _Handler]:
-    """Install `handler`, and return the handlers that it replaces.
-
-    A signal that was ignored stays ignored: a shell script ignores SIGINT for `command &`, so that Ctrl-C stops only
-    the foreground command.
-    """
+    """An ignored signal stays ignored, so that Ctrl-C does not reach a shell script's `command &`."""
     numbers = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     return {number: signal.signal(number, handler) for number in numbers}
 

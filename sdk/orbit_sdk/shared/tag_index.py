@@ -1,10 +1,8 @@
-"""Builds the queries of `orbit_task_tag`, for the server and for a project that reads Orbit's tables.
+"""Builds the queries of `orbit_task_tag` (docs/internals/decisions/keys.md).
 
-A tag can have millions of tasks, and a search may want only the few that have failed. So the table, which has a row for
-each tag of each task, also has copies of the task's final state and handler, and indexes on them.
-
-A search reads one page from each of several index ranges, its *seeks*, and merges the pages. In the SQL, `g` is a row
-of the tag table, and `t` is its task. See docs/internals/decisions/keys.md.
+A search may want only the few failed tasks among a tag's millions, so the table has copies of each task's final state
+and handler. A search merges one page from each of several seeks. In the SQL, `g` is a row of the table, and `t` its
+task.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -22,22 +20,19 @@ HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 
 FEW_TAGGED_MAX = 200  # With no more unfinished tasks than this, a tag's own rows are cheap to read.
 FEW_IN_STATE_MAX = 5000  # the most tasks that a search lists by their state, instead of reading the tag's rows
 
-# PostgreSQL has no index hints, so these two indexes are partial there, with a condition that holds for every row. Only
-# a query that repeats an index's condition can use it.
+# PostgreSQL has no index hints, so these indexes are partial there, with a condition that holds for every row.
 CONDITIONS = {
     "tag_by_state": "length(final_state) <> -1",
     "tag_by_handler": "abs(handler_ref) <> -1",
 }
-# The condition of each partial index that a query here can ask for. `task_to_claim` is an index of `orbit_task`.
 _HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
-# Repeating a partial index's condition allows that index, but the planner could still choose another. So a query also
-# tests `condition OR _SEEMS_EXPENSIVE`. With the wanted index, the planner knows that every row meets the condition,
-# and drops the test. Any other plan keeps it, and so seems to run a costly subquery for each row.
+# A query tests `condition OR _SEEMS_EXPENSIVE`. With the wanted index, the planner knows that every row meets the
+# condition, and drops the test. Any other plan keeps it, and so seems to run a costly subquery for each row.
 _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0)) >= 0"
 
 
 class Wanted(NamedTuple):
-    """A search for the tasks with a tag in one namespace. Empty `states` or `handler_refs` mean any."""
+    """Empty `states` or `handler_refs` mean any."""
 
     namespace: Query  # an SQL expression for the namespace's ID
     tag: str
@@ -52,10 +47,7 @@ class TagIndex:
     table_prefix: str = ""
 
     def seeks(self, wanted: Wanted) -> list[Query]:
-        """Return the FROM and WHERE clauses of seeks that together find the row `g` of every wanted task.
-
-        They can find other rows too, so the caller must still test each row's task.
-        """
+        """Return the FROM and WHERE clauses of the seeks. They can find unwanted rows too, so test each row's task."""
         final_states = [state for state in FINAL_STATES if not wanted.states or state in wanted.states]
         wants_only_unfinished = not final_states
         if wants_only_unfinished:
@@ -85,8 +77,8 @@ class TagIndex:
     def _few_in_unfinished_states(self, wanted: Wanted) -> list[str] | None:
         """Return the IDs of the namespace's tasks in the wanted states, if listing them is cheaper than the seeks.
 
-        A tag's rows do not tell the unfinished states apart. To find a tag's ten running tasks, a seek might read a
-        million ready ones. It is then cheaper to list all running tasks, and to look up which of them have the tag.
+        A tag's rows do not tell the unfinished states apart, so a seek might read a million ready tasks for ten
+        running.
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
         seeks = self._in_final_state(wanted, NOT_ENDED)
@@ -124,7 +116,6 @@ class TagIndex:
 def ids_query(
     seeks: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int | None, *, offset: int = 0
 ) -> Query:
-    """Return a query for the task IDs of the rows `g` that the seeks find and that meet the conditions."""
     where = "".join(f" AND {sql}" for sql, _ in conditions)
     condition_values = [value for _, values in conditions for value in values]
     seek_limit = page = ""
@@ -145,10 +136,9 @@ def _placeholders(values: Collection[object]) -> str:
 
 
 def shared_tasks_sql(namespace_id: str, table_prefix: str = "") -> str:
-    """Return SQL for the ID and the parent of each unfinished task that does the work of a call with a tag.
+    """Return SQL for the unfinished tasks that do the work of a call with a tag, which they themselves may lack.
 
-    A debounced or unique task has only the tags of one of its calls. `namespace_id` is SQL. Its parameters come first,
-    and then the tag.
+    `namespace_id` is SQL. Its parameters come first, and then the tag.
     """
     return (
         f"SELECT DISTINCT t.task_id, t.parent_task_id FROM {table_prefix}orbit_merged_call c"

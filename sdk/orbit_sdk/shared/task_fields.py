@@ -28,7 +28,6 @@ from .declarations import (
 )
 from .tags import TAGS_MAX
 
-# The values of `sequence_on_failure`: whether a sequence stops or continues after this task has failed.
 HALT: Final = "halt"
 CONTINUE: Final = "continue"
 PAYLOAD_SIZE: Final = size(limits.PAYLOAD_BYTES_MAX)
@@ -193,8 +192,6 @@ class TaskRequest(StoredOptions):
     undo: Annotated[
         bool, doc("Whether this child undoes its canceled parent's work. A cancel of the tree spares it.")
     ] = False
-    # A recovery from a backup gives a very high fencing token to each task that may have run since the backup. What
-    # such a task submits may have run too, and `restore_token` passes the mark on.
     restore_token: Annotated[
         Omittable[str],
         matching("[1-9][0-9]{15}", "must be the 16-digit fencing token of a task that runs after a restore"),

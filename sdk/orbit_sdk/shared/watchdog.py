@@ -1,8 +1,7 @@
 """Ends the wait for a database that has gone silent, which the drivers would continue forever.
 
-A thread *cuts* an overdue request: it shuts down the socket, and the driver then reports a lost connection. It never
-asks the database to cancel the request. Canceling a COMMIT that is waiting for a replica would make the COMMIT report
-success, although the replica does not have the data.
+A thread *cuts* an overdue request by shutting down its socket. It never asks the database to cancel, because a COMMIT
+that is waiting for a replica would then report success, although the replica lacks the data.
 """
 
 import os
@@ -20,23 +19,17 @@ RETRANSMISSIONS_MAX = 7
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """A call of the driver. It is cut after `seconds_max`.
-
-    If that is None, the call may take any time, and is cut only if the database's machine stops acknowledging packets.
-    """
+    """A call of the driver. Without `seconds_max`, it is cut only if the machine stops acknowledging packets."""
 
     # The socket's descriptor, or a function that returns it in the watchdog's thread. With None, nothing is watched.
     descriptor: int | Callable[[], int | None] | None
     seconds_max: float | None
-    due_at: float = 0.0  # when the watchdog first looks at it
-    was_cut: bool = False  # tells the caller that the watchdog has caused the driver's error
+    due_at: float = 0.0
+    was_cut: bool = False
 
 
 class Watchdog:
-    """Watches calls of a database driver from one thread. Call `watch` before each, and `forget` after it.
-
-    The thread checks every `seconds`, and when a request is due. If it has cut any, it passes their number to `report`.
-    """
+    """Call `watch` before each call of a driver, and `forget` after it. `report` gets the number of cut requests."""
 
     def __init__(self, thread_name: str, seconds: float, report: Callable[[int], None] | None = None) -> None:
         self._thread_name, self._seconds, self._report = thread_name, seconds, report
@@ -51,7 +44,7 @@ class Watchdog:
         self._is_running = False
 
     def watch(self, request: Request) -> None:
-        """Watch a request until `forget`. One without a time limit can be watched only on Linux."""
+        """A request without a time limit can be watched only on Linux."""
         if request.descriptor is None or (request.seconds_max is None and sys.platform != "linux"):
             return
         request.due_at = time.monotonic() + (request.seconds_max or self._seconds)
@@ -93,10 +86,7 @@ def _cut_if_silent(request: Request) -> None:
 
 
 def _retransmissions(sock: socket.socket) -> int:
-    """Return how often TCP has resent data that is still unacknowledged, or 0 where that is not known.
-
-    TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock.
-    """
+    """TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock."""
     if sys.platform != "linux" or sock.family == socket.AF_UNIX:
         return 0
     # The third byte of `tcp_info` is `tcpi_retransmits`.

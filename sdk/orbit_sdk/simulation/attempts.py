@@ -37,10 +37,9 @@ class _Deadline(dict[str, Any]):
 
 
 class LocalAttempt:
-    """An attempt that records what its handler reports. `SimulatedOrbit` copies the public attributes to the task.
+    """An attempt that records what its handler reports.
 
-    `steps` holds results from earlier attempts. `crash_at` simulates a crash: (step, "after") just after the step is
-    recorded, or (step, "report") just before.
+    `crash_at` simulates a crash: (step, "after") just after the step is recorded, or (step, "report") just before.
     """
 
     def __init__(
@@ -63,7 +62,7 @@ class LocalAttempt:
         self.progress: list[Progress] = []
         self.steps = dict(steps)
         self.open_step: str | None = None
-        self.step_reconcile: str | None = None  # the open step's declaration of its reconcile function, as JSON
+        self.step_reconcile: str | None = None
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
             # The last digits of an attempt's ID decide the jitter of its retry. These digits give no jitter.
@@ -73,8 +72,7 @@ class LocalAttempt:
             publisher=publisher,
             on_progress=self.progress.append,
         )
-        # The store keeps the numbers of signals as text. Encoding and decoding gives the handler the types that it
-        # would get from a server.
+        # The store keeps numbers as text, so they are decoded as from a server.
         done = [
             {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
             | ({"wait": result.wait} if isinstance(result, _Deadline) else {})
@@ -83,11 +81,9 @@ class LocalAttempt:
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
-        """Call the handler, and return the outcome that a worker would report."""
         if self._handler.run_in is RunIn.COROUTINE and is_in_event_loop():
             with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
                 return thread.submit(copy_context().run, self.run).result()
-        # As in a worker, a database error undoes only its own statement, and forks drop the parent's connections.
         # Transactions that the handler leaves open are rolled back, but those of the test stay.
         with imitated_autocommit(), borrowed_connections(), guarded_forks(in_main_thread=True):
             if self._handler.run_in is not RunIn.COROUTINE:
@@ -103,10 +99,7 @@ class LocalAttempt:
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None, wait: str | None = None) -> Future[None]:
-        """Record a step's event as a server would.
-
-        For DONE, `result` is the step's result. For BEGUN, it is the declaration of the step's reconcile function.
-        """
+        """For DONE, `result` is the step's result. For BEGUN, it declares the step's reconcile function."""
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
         if event == "BEGUN":
             self.open_step = name
@@ -130,21 +123,18 @@ class LocalAttempt:
                 self._coroutine.get_loop().call_soon_threadsafe(self._coroutine.cancel)
 
     def _crash_if(self, is_due: bool) -> None:
-        """Raise Died if the crash is due or has happened before, because a dead worker records nothing more."""
+        """A dead worker records nothing more, so every later call raises too."""
         self.has_crashed |= is_due
         if self.has_crashed:
             raise Died("the test simulates a crash of the worker here")
 
 
 def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
-    """The task as a worker receives it."""
     first = task
     while first.replayed_from is not None:
         first = store.tasks[first.replayed_from]
     offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-    # A task and its replays share an origin, `<digest>:<seconds>`, so that they find the same completion records. A
-    # server derives the digest from the idempotency key, because a restore can give a task a new ID. There are no
-    # restores here, so the first task's ID serves.
+    # A task and its replays share an origin, so that they find the same completion records.
     origin = f"{first.task_id}:0"
     offer["first_task_id"] = task.first_task_id
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

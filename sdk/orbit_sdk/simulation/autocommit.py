@@ -1,8 +1,7 @@
 """Imitates a worker's autocommit inside the transaction of a Django TestCase.
 
-A database error then undoes only its own statement or atomic block. The task can catch it, the task's earlier writes
-remain, and the test can go on. For that, the task's outermost atomic blocks always get a savepoint. On PostgreSQL, so
-does each statement outside them. `assertNumQueries` does not count those savepoints.
+With savepoints, a database error undoes only its own statement or atomic block, so the task and the test can go on.
+`assertNumQueries` does not count those savepoints.
 """
 
 import secrets
@@ -20,7 +19,6 @@ _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 
 @contextmanager
 def imitated_autocommit() -> Iterator[None]:
-    """Imitate autocommit during the block, on each connection whose innermost atomic block is a TestCase's."""
     with ExitStack() as stack:
         if is_in_a_django_project() and "django.db" in sys.modules:
             for connection in sys.modules["django.db"].connections.all(initialized_only=True):
@@ -55,23 +53,19 @@ class _Savepoints(list[str | None]):
         self._test_depth = len(self)  # The savepoints up to here are the test's, and later ones are the task's.
 
     def append(self, name: str | None) -> None:
-        """Add the savepoint of an atomic block that begins, and create one if the task's outermost block has none.
-
-        In a worker, that block would be a transaction, even with `savepoint=False` as in `bulk_create`.
-        """
+        """The task's outermost block always gets a savepoint, because in a worker it would be a transaction."""
         if name is None and len(self) == self._test_depth:
             self.forget_error()
             name = self._create()
         super().append(name)
 
     def execute(self, execute: Callable[..., object], sql: object, *arguments: object) -> object:
-        """Run a statement, as Django's execute wrapper. Outside the task's atomic blocks, a failure undoes only it."""
         is_in_block_of_task = len(self) > self._test_depth
         if is_in_block_of_task:
             return execute(sql, *arguments)
         self.forget_error()
-        # Only PostgreSQL needs a savepoint: the other engines undo just the failed statement anyway. A statement that
-        # itself manages savepoints gets none, because releasing ours would also release the one that it has created.
+        # Other engines undo just the failed statement anyway. Releasing our savepoint would also release one that the
+        # statement has created.
         if self._connection.vendor != "postgresql" or str(sql).lstrip().upper().startswith(_SAVEPOINT_STATEMENTS):
             return execute(sql, *arguments)
         name = self._create()

@@ -17,7 +17,7 @@ _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """Answer a bulk cancel. `matching` has the tasks that match it, oldest first."""
+    """`matching` has the oldest task first."""
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
@@ -68,10 +68,7 @@ def _shared_tasks(
 
 
 def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
-    """Leave out the follow-up tasks that an earlier cancel with these filters has caused, and their children.
-
-    A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it.
-    """
+    """A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it."""
     follow_up_ids = {
         receipt["task_id"]
         for (_operation, key), (_digest, receipt) in store.records.items()
@@ -81,13 +78,9 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Apply the cancels that a relay delivers from an outbox, and return the outcome of each.
+    """Unlike a server, this defers no cancel, because no task starts while a relay has cancels to deliver.
 
-    A server defers a cancel that would let another task start before the remaining cancels arrive. In memory, no task
-    starts while a relay has cancels to deliver, so none is deferred.
-
-    A request's `scope` is TASK, or else includes the descendants. The answer leaves out a task that does not exist, and
-    a flow without a `scope`. The relay then sends that cancel alone.
+    The answer leaves out a task that does not exist, and a flow without a `scope`. The relay sends those alone.
     """
     store.run_maintenance()
     items = []
@@ -117,8 +110,6 @@ def _is_flow(task: TaskRow) -> bool:
 
 
 def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
-    """When the items of a batch were written to an outbox, by index."""
-    # The header lists microseconds since the epoch: when the batch was sent, and then one time for each item.
     _sent_at, *times = headers.get(ENQUEUED_HEADER, "").split(",")
     return {index: datetime.fromtimestamp(int(time) / 1_000_000, UTC) for index, time in enumerate(times)}
 
@@ -126,10 +117,7 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 def _standing_cancel(
     store: Store, filters: Mapping[str, Any], end: datetime
 ) -> Callable[[TaskRow, str, datetime], bool]:
-    """Return a function that says whether an arriving task matches and was enqueued before `end`.
-
-    Enqueue times come from the real clock, and `end` from the store's, so the function adds the store's offset.
-    """
+    """Enqueue times come from the real clock, and `end` from the store's, so the store's offset is added."""
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
     offset = store.clock_offset
 
@@ -154,7 +142,6 @@ def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
 
 
 def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:
-    """Whether this is the key of a follow-up task of a canceled task that matches the filters."""
     cause = store.tasks.get(cause_in(key) or "")
     if cause is None or "parent_task_id" in filters:
         return False

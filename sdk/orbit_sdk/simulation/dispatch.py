@@ -17,7 +17,6 @@ _AGED_STEP = timedelta(seconds=30)  # the head start for each level of priority
 
 
 def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | None:
-    """Start and return the next ready task that `can_run` accepts, if any may start."""
     store.run_maintenance()
     ready: dict[str, list[TaskRow]] = defaultdict(list)
     for task in store.tasks.values():
@@ -39,7 +38,7 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
 
 
 def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
-    """The task's waiting reason, if that is its sequence, a snooze, a hold or its fairness key."""
+    """Only a sequence, a snooze, a hold and a fairness key are reported."""
     queue = store.queues[task.queue_id]
     if task.is_behind_head:
         head = heads(store.tasks)[task.sequence_key]
@@ -84,7 +83,6 @@ def _next_of_queue(
 
 
 def _claim_order(policy: Policy, task: TaskRow) -> tuple[Any, datetime]:
-    """The sort key of the dispatch order. Under AGED, each level of priority counts as time already waited."""
     if policy is Policy.AGED:
         return task.available_at - task.priority * _AGED_STEP, task.available_at
     return -task.priority, task.available_at

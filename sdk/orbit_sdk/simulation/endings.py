@@ -1,4 +1,4 @@
-"""Lists the endings that workers follow up, like the server's `ledger/watches.py`."""
+"""Lists the endings that workers follow up."""
 
 from typing import Any
 
@@ -12,8 +12,7 @@ def watch_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
     if kind == EndingKind.FAILURE:
         new_handlers = set(handlers or ()) - store.watched_handlers
         store.watched_handlers |= new_handlers
-        # A test can cancel a task, or let it expire, before its first `run_pending()` starts the watch. So a new watch
-        # also covers the tasks that have never run.
+        # A test can cancel a task, or let it expire, before its first `run_pending()` starts the watch.
         for task in store.tasks.values() if new_handlers else ():
             if task.document["handler"] in new_handlers and not task.attempts:
                 store.record_failure(task)

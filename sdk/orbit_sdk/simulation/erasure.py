@@ -1,4 +1,4 @@
-"""Erases sensitive payloads at the same times as the server's `domain/upkeep/erasure.py`."""
+"""Erases sensitive payloads at the same times as a server."""
 
 from collections.abc import Container, Mapping
 from datetime import datetime
@@ -12,10 +12,7 @@ if TYPE_CHECKING:
 
 
 def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], now: datetime) -> None:
-    """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more.
-
-    `followed_ids` are the tasks that wait for their follow-up tasks.
-    """
+    """`followed_ids` are the tasks that wait for their follow-up tasks."""
     for task in tasks.values():
         has_secrets = task.sensitive and task.erased_at is None
         if has_secrets and task.task_id not in followed_ids and not _needs_payload(tasks, task, now):
@@ -25,19 +22,17 @@ def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], n
 def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -> bool:
     if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
         return True
-    # After a reconciliation, workers get at least RECONCILED_HOLD to enqueue the `on_settled` task.
     return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD
 
 
 def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
-    """Whether the task, or its latest replay, can still run or be replayed."""
     while task.replayed_as is not None:
         task = tasks[task.replayed_as]
     return not (task.state is TaskState.SUCCEEDED or task.dismissed or task.superseded_by)
 
 
 def _erase(task: TaskRow, now: datetime) -> None:
-    """Remove the payload, the steps' results, and the messages of progress and errors, which may quote the payload."""
+    """The messages of progress and errors go too, because they may quote the payload."""
     task.document, task.erased_at = {**task.document, "payload": None}, now
     task.steps, task.step_reconcile = dict.fromkeys(task.steps), None
     task.progress = task.progress and {"percent": task.progress["percent"]}

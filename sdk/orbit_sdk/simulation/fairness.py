@@ -26,7 +26,7 @@ class KeySettings:
 
 @dataclass(frozen=True)
 class _Bucket:
-    """A token bucket: the starts that a key had left at a point in time. A key without a bucket has all of them."""
+    """The starts that a key had left at a point in time. A key without a bucket has all of them."""
 
     starts: Fraction
     at: datetime
@@ -37,25 +37,22 @@ class _Bucket:
 
 
 class QueueKeys:
-    """Decides which key starts a task next, as on the server: the one with the fewest running tasks for its weight.
+    """Chooses the key with the fewest running tasks for its weight, and breaks ties by stride scheduling.
 
-    Ties are broken by stride scheduling. Each key has a number, its *pass*, and the lowest goes first. The *virtual
-    time* is the highest pass with which a task has started. After a start, the key's next pass is the virtual time plus
-    its *stride*, which is 1 / weight. So a key with a higher weight gets its next turn sooner.
-
-    For each start, call `sync_ready_keys`, leave out the keys that have a `waiting_reason`, and call `choose` and then
-    `count_start`. `defaults` always has the queue's limits for each key.
+    The lowest *pass* goes first. After a start, a key's next pass is the highest one that has started (the *virtual
+    time*) plus 1 / weight. For each start, call `sync_ready_keys`, then `choose` among the keys without a
+    `waiting_reason`, and then `count_start`. `defaults` has the queue's limits for each key.
     """
 
     def __init__(self) -> None:
         self.overrides: dict[str, KeySettings] = {}
-        self.holds: dict[str, datetime] = {}  # when each key's hold ends
+        self.holds: dict[str, datetime] = {}
         self._buckets: dict[str, _Bucket] = {}
         self._passes: dict[Key, Fraction] = {None: Fraction(1)}  # in order of assignment, which breaks ties
         self._virtual_time = Fraction(0)
 
     def change(self, key: str, settings: KeySettings, defaults: KeySettings, *, now: datetime) -> None:
-        """Replace the key's overrides. A key that has used part of its start rate keeps what is left."""
+        """A key that has used part of its start rate keeps what is left."""
         bucket = self._buckets.pop(key, None)
         rate = self.effective(key, defaults).start_rate
         if bucket is not None and rate is not None:
@@ -73,7 +70,6 @@ class QueueKeys:
         return replace(own, max_running=max_running, start_rate=own.start_rate or defaults.start_rate)
 
     def waiting_reason(self, key: Key, defaults: KeySettings, *, running: int, now: datetime) -> dict[str, Any] | None:
-        """Why the key may not start a task, as the API shows it. None if it may."""
         if key is None:
             return None
         settings = self.effective(key, defaults)
@@ -96,10 +92,7 @@ class QueueKeys:
         return None
 
     def sync_ready_keys(self, ready: Collection[Key]) -> None:
-        """Assign a pass to each new key that has ready tasks, and drop the passes of idle keys.
-
-        The tasks without a key always have a pass. A key whose weight was raised gets a new pass if that is lower.
-        """
+        """Idle keys lose their passes. A key whose weight was raised gets a new pass if that is lower."""
         self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
         for key in ready:
             next_pass = self._virtual_time + self._stride(key)
@@ -115,7 +108,6 @@ class QueueKeys:
         return min((key for key in self._passes if key in competing), key=rank)
 
     def count_start(self, key: Key, defaults: KeySettings, *, has_more: bool, now: datetime) -> None:
-        """Consume the key's pass and one rate-limit token. It gets a new pass if it `has_more` ready tasks."""
         self._virtual_time = max(self._virtual_time, self._passes.pop(key))
         if has_more or key is None:
             self._passes[key] = self._virtual_time + self._stride(key)

@@ -1,8 +1,4 @@
-"""Calls the reconcile functions of UNKNOWN tasks, and decides as a server does.
-
-A reconcile function belongs to the task or to its open step. For an atomic task, it is the search for the completion
-record.
-"""
+"""Calls the reconcile functions of UNKNOWN tasks and their open steps, and decides as a server does."""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -28,7 +24,7 @@ from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 RETRIES_MAX = 3  # how often NOT_DONE may lead to a retry of one task or step
 ASKING_TIME = timedelta(days=1)  # for how long an undecided task is asked about, beyond its `after_ms`
 
-# One stay of a task in the state UNKNOWN: its ID and revision. If it runs and becomes UNKNOWN again, that is a new one.
+# One stay of a task in the state UNKNOWN: its ID and revision.
 Doubt = tuple[str, int]
 
 
@@ -40,13 +36,10 @@ class LocalInquiries:
         self._new_publisher = new_publisher
         self._numbers = numbers
         self._retries: Counter[tuple[str, str | None]] = Counter()  # by task and step
-        self._given_up: set[Doubt] = set()  # These are left to an operator, and not asked about again.
+        self._given_up: set[Doubt] = set()
 
     def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
-        """Call the reconcile function of each UNKNOWN task, and return whether any task was decided.
-
-        Tasks in `asked` are skipped, and the others are added to it.
-        """
+        """Ask about each UNKNOWN task that is not yet in `asked`, and return whether any was decided."""
         with self._store.lock:
             unknown = [task for task in self._store.tasks.values() if task.state is TaskState.UNKNOWN]
         for task in unknown:
@@ -58,11 +51,7 @@ class LocalInquiries:
         return any(task.state is not TaskState.UNKNOWN for task in unknown)
 
     def _ask(self, task: TaskRow, handler: Handler) -> None:
-        """Call the reconcile function of the task or of its open step, if there is one, and act on the answer.
-
-        `after_ms` is how long the work may take to show, for example in a payment provider's records. An earlier
-        NOT_DONE proves nothing, and does not lead to a retry.
-        """
+        """The work may take `after_ms` to show, so an earlier NOT_DONE proves nothing."""
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
             kind, after_ms, call = "STEP", declared["after_ms"], declared["call"]
@@ -98,7 +87,6 @@ class LocalInquiries:
                 task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
     def _apply_answer(self, task: TaskRow, answer: Answer) -> None:
-        """Act on DONE or FAILED. An undecided answer changes nothing."""
         result = decode(answer.result or "null", numbers=Numbers.LITERAL)
         if answer.finding is Finding.FAILED and answer.error is not None:
             self._decide(task, "FAILED", error=error_of(answer.error))
@@ -108,7 +96,6 @@ class LocalInquiries:
             self._decide(task, "SUCCEEDED", result=result)
 
     def _retry(self, task: TaskRow) -> None:
-        """Run a task again whose work was not done, or leave it to an operator if it may not be retried."""
         if task.stopped_state(self._store.now()) is not None:
             # The task was canceled or is past its deadline. RETRY then ends it, so RETRIES_MAX does not apply.
             self._decide(task, "RETRY")
@@ -126,7 +113,6 @@ class LocalInquiries:
         return False
 
     def _retry_by_policy(self, task: TaskRow) -> None:
-        """Treat an atomic task that did not commit like a failed attempt: its retry policy decides."""
         may_retry = task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts
         # For a task that was canceled or is past its deadline, RETRY ends it as CANCELED or EXPIRED.
         if may_retry or task.stopped_state(self._store.now()) is not None:

@@ -18,7 +18,6 @@ class Calls(NamedTuple):
 
 
 def shared_task(store: Store, task: TaskRow) -> TaskRow:
-    """Return the task that does this task's work."""
     while task.superseded_by is not None:
         task = store.tasks[task.superseded_by]
     return task

@@ -26,19 +26,14 @@ def new_task(
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
-    """Return the row for a submission. Raises Refused if the task would expire before it is available.
-
-    `replaced` is the waiting task of the same debounce group, and `in_outbox` is how long the call waited in an outbox.
-    """
+    """`replaced` is the waiting task of the same debounce group."""
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
-    # A task that replaces one that was already due may be dated back to that task's time, and so keeps the group's
-    # place in the queue.
+    # A task that replaces one that was already due keeps the group's place in the queue.
     not_before = now if replaced is None else min(now, replaced.available_at)
     available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
     deadline_at = _checked_deadline(submission, now - in_outbox, debounce_started_at)
-    # A task with a delay begins as SCHEDULED even if the delay has passed in the outbox, so that a standing cancel of
-    # scheduled tasks covers it. `Store.run_maintenance` then makes it READY.
+    # Even a delay that has passed in the outbox makes it SCHEDULED, so that a standing cancel of that state covers it.
     is_scheduled = available_at > now or submission["delay_ms"]
     parent_priority = None if parent is None else parent.priority
     priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
@@ -77,7 +72,6 @@ def _checked_deadline(
 
 
 def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
-    """Return how much of its time in an outbox counts towards a task's delay or debounce."""
     if submission["debounce"] is None:
         return in_outbox
     wait_ms = submission["debounce"]["wait_ms"]
@@ -88,7 +82,6 @@ def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
 
 
 def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at: datetime) -> datetime:
-    """Return when a task is due, if its delay or its debounce began at `began_at`."""
     debounce = submission["debounce"]
     if debounce is None:
         return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
@@ -99,7 +92,7 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    """Return the document that replays a task. It keeps any attempts that an operator's RETRY has added."""
+    """A replay keeps any attempts that an operator's RETRY has added."""
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:
@@ -113,13 +106,11 @@ def resubmission_of(source: TaskRow) -> dict[str, Any]:
 
 
 def debounce_group_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
-    """Return what the calls of one debounce group share."""
     debounce = document.get("debounce")
     return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
 
 
 def unique_scope_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
-    """Return what no two unfinished tasks may share."""
     if "unique_key" not in document:
         return None
     return document["queue_id"], document["handler"], document["unique_key"]

@@ -1,7 +1,6 @@
 """An in-memory Orbit: the real client, with a transport backed by a `Store`.
 
-It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
-(schedules) can only be set and deleted by name. Operation intents are not supported. Call `run_pending` to run tasks.
+Schedules can only be set and deleted by name, and operation intents are not supported.
 """
 
 import re
@@ -52,7 +51,7 @@ Json = dict[str, Any]
 _BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
 _BEHIND_REFUSED = {"field": "sequence_key", "reason": "an earlier item of its sequence was refused"}
 _EQUALITY_FILTERS = ("queue_id", "handler", "priority", "resource_key", "fairness_key", "parent_task_id")
-_ID = re.compile("(?<=/)[0-9a-f]{32}")  # an ID in a request's path
+_ID = re.compile("(?<=/)[0-9a-f]{32}")
 
 
 @dataclass
@@ -62,7 +61,6 @@ class _Faults:
     lost_answers: list[bool] = field(default_factory=list)  # for each, whether the request takes effect
     unknown_commits: list[bool] = field(default_factory=list)  # for each, whether the task is accepted
     garbled_answers: int = 0
-    # Each crash is a step's name and a moment: "after" the step is recorded, or just before its "report".
     deaths: list[tuple[str, str]] = field(default_factory=list)
 
 
@@ -91,8 +89,6 @@ class SimulatedOrbit(PollingClient):
         """Return an async client for the same in-memory Orbit."""
         transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults, self._plans))
         return async_client(self, transport)
-
-    # -- Fault injection
 
     def lose_next_answer(self, *, took_effect: bool = True) -> None:
         """Make the next request raise ConnectionLost. `took_effect` sets whether it is applied first."""
@@ -137,8 +133,6 @@ class SimulatedOrbit(PollingClient):
             self.store.run_maintenance()
             self._plans.fire(start, length)
 
-    # -- Running ready tasks
-
     def run_pending(self, handlers: Worker | Handlers | App, *, limit: int | None = None) -> int:
         """Run the ready tasks that `handlers` can run, and return the number of attempts."""
         follow_ups = None
@@ -156,15 +150,14 @@ class SimulatedOrbit(PollingClient):
                 self._run(task, handler)
                 ran += 1
             elif not (follow_ups and follow_ups.run_once()) and not self._inquiries.ask(registry, asked):
-                break  # No task can start or follow, and no reconcile function has decided an UNKNOWN one.
+                break
         return ran
 
     def _new_publisher(self) -> ChildPublisher:
-        """Return the object through which an attempt submits children. Django's immediate backend overrides this."""
+        """Django's immediate backend overrides this and `_finish`."""
         return ChildPublisher(self.credentials, client=self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
-        """Run the attempt that `start_next` has begun, and store its steps, progress and outcome."""
         crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(
@@ -192,7 +185,6 @@ class SimulatedOrbit(PollingClient):
                 self._finish(task, report)
 
     def _finish(self, task: TaskRow, report: Report) -> None:
-        """Record an attempt's outcome. Django's immediate backend overrides this."""
         self.store.finish(task, report)
 
 
@@ -203,8 +195,6 @@ def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
 
 
 class _MemoryTransport:
-    """Answers the requests of the HTTP API from the store."""
-
     def __init__(self, store: Store, faults: _Faults, plans: StoredPlans) -> None:
         self._plans = plans
         self._store = store
@@ -228,7 +218,7 @@ class _MemoryTransport:
         """There is nothing to close."""
 
     def _serve(self, request: Request) -> tuple[int, Json]:
-        route = f"{request.method} {_ID.sub('{id}', request.path)}"  # such as "GET /v1/tasks/{id}"
+        route = f"{request.method} {_ID.sub('{id}', request.path)}"
         requested_id = "".join(_ID.findall(request.path))
         row_id = self._resolve(requested_id) if request.path.startswith("/v1/tasks/") else requested_id
         try:
@@ -256,7 +246,6 @@ class _MemoryTransport:
         return 201 if is_new else 200, {"data": data}
 
     def _resolve(self, task_id: str) -> str:
-        """The ID of the task that has `task_id` as its reference, or else `task_id` itself."""
         if task_id not in self._store.tasks:
             for (operation, key), (_, receipt) in self._store.records.items():
                 if operation == "task.submit" and reference_of(key) == task_id:
@@ -394,7 +383,6 @@ class _MemoryTransport:
         return None
 
     def _submit(self, key: str, document: Json, enqueued_at: datetime | None = None, **options: Any) -> Json:
-        """Returns the receipt. Raises Refused, with UNAVAILABLE for a simulated unknown commit outcome."""
         if self._faults.unknown_commits and self._is_new_key(key):
             takes_effect = self._faults.unknown_commits.pop(0)
             if takes_effect:
@@ -409,15 +397,12 @@ class _MemoryTransport:
         return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
     def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
-        """Submit the items in order. After a commit with an unknown outcome, the rest are not attempted.
-
-        If a limit refuses an item of a sequence, the sequence's later items are refused too, or they would overtake it.
-        """
+        """If a limit refuses an item of a sequence, its later items are refused too, or they would overtake it."""
         times = enqueue_times(headers)
         from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")  # indexes of items
         results: list[Json] = []
         stopped = False
-        refusals: dict[str, Json] = {}  # by sequence key: the error for that sequence's later items
+        refusals: dict[str, Json] = {}
         for index, item in enumerate(items):
             key = item["idempotency_key"]
             result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
@@ -431,8 +416,8 @@ class _MemoryTransport:
                     )
                     result = {"status": "ACCEPTED", "receipt": receipt}
                 except Refused as refusal:
-                    stopped = refusal.status == 503  # UNAVAILABLE: the outcome of the commit is unknown.
-                    if refusal.status == 429 and sequence_key is not None:  # A limit was reached.
+                    stopped = refusal.status == 503
+                    if refusal.status == 429 and sequence_key is not None:
                         refusals[sequence_key] = {**refusal.error, "details": [_BEHIND_REFUSED]}
                     result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}
             results.append({"index": index, "idempotency_key": key, **result})
@@ -440,10 +425,7 @@ class _MemoryTransport:
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
-        """Return the matching tasks as the API shows them. Empty `states` match any state.
-
-        The newest comes first. With the filter `in_sequence`, they come in the order of that sequence instead.
-        """
+        """The newest task comes first, except with the filter `in_sequence`. Empty `states` match any state."""
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
             check_name(query.get(name, "-"), name)
@@ -526,7 +508,7 @@ def _page(items: list[Json], query: Mapping[str, str]) -> Json:
 
 
 def _page_of_events(events: list[Json], query: Mapping[str, str]) -> Json:
-    """Return a page of the event feed. Cursors are numbers with leading zeros, and are compared as text."""
+    """Cursors are numbers with leading zeros, and are compared as text."""
     # `after=-N` asks for the last N events. As text it sorts before every cursor, so all are returned.
     after = query.get("after", "")
     if after == "now":
@@ -536,7 +518,7 @@ def _page_of_events(events: list[Json], query: Mapping[str, str]) -> Json:
 
 
 def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
-    """Return a page of keys. The cursor is a key, because a caller's changes can remove keys from earlier pages."""
+    """The cursor is a key, because a caller's changes can remove keys from earlier pages."""
     if "key" in query:
         check_name(query["key"], "key")
         keys = [key_json for key_json in keys if key_json["key"] == query["key"]]
@@ -546,8 +528,6 @@ def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
 
 
 class _AsyncMemoryTransport:
-    """Calls `_MemoryTransport` directly, because that does no I/O."""
-
     def __init__(self, transport: _MemoryTransport) -> None:
         self._transport = transport
 

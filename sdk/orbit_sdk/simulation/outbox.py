@@ -1,4 +1,4 @@
-"""Applies the rows of `POST /v1/outbox:deliver` (see `shared/outbox/rows.py`)."""
+"""Applies the rows of `POST /v1/outbox:deliver`."""
 
 from collections.abc import Callable
 from dataclasses import fields

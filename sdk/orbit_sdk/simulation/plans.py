@@ -1,7 +1,4 @@
-"""Fires schedules.
-
-A *jump* is a stretch of time that a test skips with `advance`. A schedule fires once for each of its times in a jump.
-"""
+"""Fires schedules, once for each of their times in a *jump*, the time that a test skips with `advance`."""
 
 import itertools
 import secrets
@@ -28,10 +25,9 @@ class _Jump:
 
 
 class ScheduleClock:
-    """Fires the schedules that are declared in code.
+    """Fires the schedules that are declared in code, which are not known until a test runs its tasks.
 
-    `advance` only records a jump, because the schedules are not known until a test runs its tasks. Real time fires
-    nothing, which keeps tests repeatable.
+    Real time fires nothing, which keeps tests repeatable.
     """
 
     def __init__(self) -> None:
@@ -43,7 +39,6 @@ class ScheduleClock:
         self._jumps.append(_Jump(start, length, earlier))
 
     def fire(self, orbit: OrbitClient, find: Callable[[], Sequence[TaskPlan]]) -> None:
-        """Submit one task for each time not fired yet. As on a server, it is neither debounced nor sensitive."""
         if not self._jumps:
             return
         for schedule in find():
@@ -64,17 +59,14 @@ class _StoredPlan:
 
 
 class StoredPlans:
-    """The schedules that were set at run time, with `set_schedule`.
-
-    They fire during `advance` itself, so changing or deleting one afterwards does not affect the runs that were due.
-    """
+    """The schedules of `set_schedule`. They fire during `advance` itself, so a later change affects no due run."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._plans: dict[str, _StoredPlan] = {}
 
     def set(self, name: str, times: dict[str, Any], task: dict[str, Any]) -> None:
-        """Create or replace a schedule. If its times are unchanged, a running interval does not start again."""
+        """If the times are unchanged, a running interval does not start again."""
         when = times.get("cron") or timedelta(milliseconds=times["interval_ms"])
         plan = _StoredPlan(when, times.get("timezone", "UTC"), task)
         before = self._plans.get(name)
@@ -95,7 +87,7 @@ class StoredPlans:
 
 def _firings(when: str | timedelta, timezone: str, jump: _Jump) -> int:
     if isinstance(when, timedelta):
-        # An interval counts only skipped time, so it fires at each of its multiples in the total length of the jumps.
+        # An interval counts only skipped time.
         return min(FIRINGS_MAX, (jump.earlier + jump.length) // when - jump.earlier // when)
     times = itertools.islice(cron.times_after(when, jump.start.astimezone(cron.time_zone(timezone))), FIRINGS_MAX)
     return sum(time.astimezone(UTC) <= jump.start + jump.length for time in times)

@@ -19,7 +19,7 @@ _RATE_RANGES = {"starts": (1, 1_000_000), "per_ms": (1, 31 * 86_400_000)}
 
 
 def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[str, Any]:
-    """Change the given overrides of one key, or remove all if none is given. Return the key as the API shows it."""
+    """Change the given overrides of one key, or remove all if none is given."""
     given = {name: value for name, value in document.items() if value is not None}
     key = given.pop("key", "")
     check_name(key, "key")
@@ -40,7 +40,7 @@ def check_key_limits(document: Mapping[str, Any], *, prefix: str = "") -> None:
 
 
 def list_keys(store: Store, queue: QueueRow, *, also: str | None = None) -> list[dict[str, Any]]:
-    """The keys that have overrides, a hold, or ready or running tasks, in key order. `also` is listed in any case."""
+    """`also` is listed even if it has no overrides, hold or tasks."""
     store.run_maintenance()
     now, running = store.now(), running_by_key(store, queue)
     waits_ms: dict[str | None, list[int]] = defaultdict(list)

@@ -17,7 +17,6 @@ Records = Mapping[tuple[str, str], tuple[bytes, dict[str, Any]]]  # digests and 
 
 
 def inherited_steps(tasks: Mapping[str, TaskRow], records: Records, source: TaskRow) -> dict[str, Any]:
-    """Return the steps of a replay that continues `source`."""
     task_ids_by_key = {
         key: receipt["task_id"] for (operation, key), (_, receipt) in records.items() if operation == "task.submit"
     }

@@ -1,7 +1,4 @@
-"""Defines the rows of queues and tasks.
-
-The fields of rows have the names of the client's models, so that `as_json` can write what those models read.
-"""
+"""The rows of queues and tasks, whose fields have the names of the client's models."""
 
 from dataclasses import dataclass, field, fields
 from datetime import datetime
@@ -15,7 +12,7 @@ from orbit_sdk.states import TaskState
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
-    """Return a row as the API shows it. Fields that a task's row lacks are taken from its submission."""
+    """Fields that a task's row lacks are taken from its submission."""
     submitted = getattr(row, "document", {})
     names = [model_field.name for model_field in fields(model)]  # type: ignore[arg-type]
     members = {name: getattr(row, name, submitted.get(name)) for name in names}
@@ -40,15 +37,15 @@ class QueueRow:
     start_rate: dict[str, int] | None = None
     weight: int = 1
     default_priority: int | None = None
-    retry_priority: str = "KEEP"  # With LOWER, each retry lowers a task's priority under the policy STRICT.
-    key_max_running: int | None = None  # This and the next are the default limits of each fairness key.
+    retry_priority: str = "KEEP"
+    key_max_running: int | None = None
     key_start_rate: dict[str, int] | None = None
     keys: QueueKeys = field(default_factory=QueueKeys)
     deleted_at: datetime | None = None
     held_until: datetime | None = None
 
     def hold(self, scope: str, key: str | None, until: datetime) -> None:
-        """Start no task of the queue, or of one fairness key, before `until`. A longer hold is not shortened."""
+        """A longer hold is not shortened."""
         if scope == "queue":
             self.held_until = max(until, self.held_until or until)
         elif key is not None:
@@ -91,20 +88,20 @@ class TaskRow:
     replayed_from: str | None = None
     replayed_as: str | None = None
     first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
-    superseded_by: str | None = None  # the newer task of its debounce group that replaced it
-    dismissed: bool = False  # An operator has removed it from the dead letters.
+    superseded_by: str | None = None
+    dismissed: bool = False
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()
-    erased_at: datetime | None = None  # when its sensitive payload was erased
+    erased_at: datetime | None = None
     reconciled_at: datetime | None = None  # if a reconciliation ended it
-    steps: dict[str, Any] = field(default_factory=dict)  # results, by step
+    steps: dict[str, Any] = field(default_factory=dict)
     open_step: str | None = None
     step_reconcile: str | None = None  # JSON that names the open step's reconcile function and its arguments
-    has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
+    has_reconcile: bool = False
     is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
     progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None  # what a suspended task waits for: a time, signals or children
-    history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
+    history: list[dict[str, Any]] = field(default_factory=list)
     sequence_key: str | None = None
     sequence_on_failure: str | None = None  # "continue", or None if its failure halts the sequence
     place: int = 0  # its rank in its sequence, the lowest first; 0 if it is in none

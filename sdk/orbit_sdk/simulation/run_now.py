@@ -10,7 +10,6 @@ from orbit_sdk.states import TaskState
 
 
 def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
-    """Make one task due at once. Raises Refused if that would not let it run."""
     task = store.task(task_id)
     if task.state not in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED):
         message = f"only a delayed or retrying task can be run now; this one is {task.state}"
@@ -26,7 +25,6 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
 
 
 def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """Make the tasks due that await a retry, and with `delayed` also those that have never started."""
     check_name(document.get("error_code", "-"), "error_code")
     if "queue_id" in document:
         store.queue(document["queue_id"])  # This raises for an unknown queue.
@@ -54,9 +52,5 @@ def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) ->
 
 
 def _is_retrying(task: TaskRow) -> bool:
-    """Whether a scheduled task that has run before waits for a retry, and not for a time, signal or children.
-
-    A snooze counts as a retry. So does a wait with an error, which is how Celery's retries and those of a step are
-    stored.
-    """
+    """A snooze counts as a retry. So does a wait with an error, as for the retries of Celery and of a step."""
     return task.wait is None or task.is_snoozed or "error" in task.history[-1]

@@ -16,7 +16,6 @@ def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:
 
 
 def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
-    """Return the head and the waiting tasks of each sequence, by its key."""
     placed = (task for task in tasks.values() if task.place and (task.state not in ENDS or halts(task)))
     tasks_by_key: dict[str | None, list[TaskRow]] = {}
     for task in sorted(placed, key=lambda task: task.place):
@@ -25,23 +24,21 @@ def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
 
 
 def halts(task: TaskRow) -> bool:
-    """Whether the task has failed and blocks its sequence until it is replayed or dismissed."""
     is_dead = task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
     return is_dead and task.sequence_key is not None and task.sequence_on_failure is None
 
 
 def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
-    """Give each task that has become the head of its sequence its own start time back, or `now` if that has passed."""
+    """Give each new head its own start time back."""
     for head in heads(tasks).values():
         if head.due_at_turn is not None:
             head.available_at, head.due_at_turn = max(now, head.due_at_turn), None
 
 
 def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, queue_id: str) -> int:
-    """Count the tasks of a queue that wait in the sequences of a parent and of its ancestors.
+    """Count the tasks that wait in the sequences of a parent and of its ancestors.
 
-    When the parent submits a child, these tasks do not count toward the queue's `max_unfinished`. Otherwise they could
-    fill the queue, and the ancestor for which they wait could never finish.
+    They do not count toward `max_unfinished` for a child, or the ancestor for which they wait could never finish.
     """
     keys = set()
     ancestor = tasks.get(parent_id or "")
@@ -56,7 +53,7 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
 
 
 def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
-    """Raise Refused if the task is in the sequence of an unfinished ancestor, because each could wait for the other."""
+    """Refuse a task in the sequence of an unfinished ancestor, because each could wait for the other."""
     ancestor = task
     while task.sequence_key is not None and ancestor.parent_task_id is not None:
         ancestor = tasks[ancestor.parent_task_id]

@@ -11,10 +11,9 @@ _WAITING = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
-    """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
+    """`may_borrow` is for the replay of a task that halts its sequence, and ignores the tasks that wait behind it.
 
-    `may_borrow` ignores the tasks that wait in a sequence. It is for the replay of a task that halts its sequence: if a
-    later task with the same key made the replay a duplicate, neither would ever run.
+    If one of those made the replay a duplicate, neither would ever run.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
@@ -24,13 +23,12 @@ def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_b
 
 
 def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
-    """Whether a canceled task with the same unique key is still running. `task` must not start until it stops."""
+    """Whether a canceled task with the same unique key is still running."""
     others = _with_unique_key(tasks, task.document)
     return any(other.state is TaskState.RUNNING and other.cancel_requested for other in others)
 
 
 def replaced_by(tasks: Collection[TaskRow], submission: dict[str, Any]) -> TaskRow | None:
-    """Return the task that a debounced submission replaces: the one of its group that has never started."""
     group = _with_debounce_key(tasks, submission)
     return next((task for task in group if task.state in _WAITING and not task.attempts), None)
 

@@ -1,7 +1,6 @@
 """Stores the queues, tasks, idempotency records and events, and changes their states.
 
-A task enters through `accept`, runs between `start` and `finish`, and changes its state with `move`. There is no
-background thread: `run_maintenance` applies the time-based changes when a request needs them.
+There is no background thread: `run_maintenance` applies the time-based changes when a request needs them.
 """
 
 import secrets
@@ -42,7 +41,6 @@ _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def error_of(report: Report) -> dict[str, Any] | None:
-    """Return the error in a handler's report as the API shows it, if there is one."""
     if report.code is None:
         return None
     details = {} if report.details is None else {"details": decode(report.details, numbers=Numbers.LITERAL)}
@@ -50,27 +48,23 @@ def error_of(report: Report) -> dict[str, Any] | None:
 
 
 def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
-    """Return the error of a task whose attempt ended during a step with `once=True`."""
     message = "a step was started, but its outcome is unknown"
     return without_none({"code": "STEP_UNKNOWN", "message": message, "details": {"step": step}, "cause": cause})
 
 
 def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
-    """Return the delay before a failed task's retry, or None if it gets none."""
     retry = task.retry
     may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
     if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
         return None
     if report.retry_after_ms is not None:
         return timedelta(milliseconds=report.retry_after_ms)
-    failures = task.attempts - task.waits  # An attempt that ended in a wait has not failed.
+    failures = task.attempts - task.waits
     backoff_ms = retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1)
     return timedelta(milliseconds=min(backoff_ms, retry["max_backoff_ms"]))
 
 
 class Store:
-    """The data and its operations, with one lock and a clock that tests can advance. Methods raise Refused."""
-
     def __init__(self, *, policy: Policy, default_priority: int) -> None:
         self.policy = policy
         self.default_priority = default_priority
@@ -80,18 +74,18 @@ class Store:
         self.in_question: set[str] = set()  # the IDs of the tasks whose atomic work an inquiry is checking
         # The idempotency records. By operation and key: the request's digest, and its receipt.
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}
-        self._call_digests: dict[tuple[str, str], str | None] = {}  # to say which options of a reused key differ
+        self._call_digests: dict[tuple[str, str], str | None] = {}
         self.events: list[dict[str, Any]] = []
         # Each function says whether it cancels a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
         # By task ID or by the name of a plan: the position in an outbox of its latest call or change.
         self.positions: dict[str, Position | None] = {}
-        # By the ID of a unique task: the reference and the tags of each call that has joined it (`merges.py`).
+        # By the ID of a unique task: the reference and the tags of each call that has joined it.
         self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}
         self.withdrawn_calls: set[str] = set()
         self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
-        self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`endings.py`).
-        self.on_settled_handlers: set[str] = set()  # Workers ask for the settlements of these.
+        self.watched_handlers: set[str] = set()
+        self.on_settled_handlers: set[str] = set()
         self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # unconfirmed, by ID
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
@@ -108,10 +102,8 @@ class Store:
         skipped = (period for advanced_at, period in self._advances if advanced_at > real_time)
         return sum(skipped, max(datetime.now(UTC) - real_time, timedelta(0)))
 
-    # -- Queues
-
     def add_queue(self, name: str, **settings: Any) -> QueueRow:
-        """Create a queue. A deleted queue with that name is created again, with its old id."""
+        """A deleted queue is created again with its old id."""
         for queue in self.queues.values():
             if queue.name == name and queue.deleted_at is not None:
                 again = QueueRow(queue.queue_id, name, queue.created_at, self.now(), queue.revision + 1, **settings)
@@ -149,8 +141,6 @@ class Store:
             queue.revision += 1
         return queue
 
-    # -- Accepting
-
     def accept(
         self,
         operation: str,
@@ -166,11 +156,8 @@ class Store:
     ) -> dict[str, Any]:
         """Accept a task, once for each operation and idempotency key, and return its receipt.
 
-        `enqueued_at` is when the call entered an outbox. Its delay and its deadline count from then, unless
-        `from_acceptance` is set. `position` is its place there, and a tombstone was canceled there.
-
-        The other options are for replays. `parent_id` is the parent of the original. `place` is 0 unless the original
-        halts its sequence. The replay then takes over that place, and neither a full queue nor a unique key stops it.
+        The replay of a task that halts its sequence takes over its `place`, and neither a full queue nor a unique key
+        stops it. `parent_id` is the parent of a replay's original.
         """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
@@ -188,7 +175,7 @@ class Store:
             return replays.receipt_for_repeat(earlier_child, document)
 
         resumes_sequence = bool(place)
-        holder = None if resumes_sequence else self._holder(document)  # the unfinished task with the same unique key
+        holder = None if resumes_sequence else self._holder(document)
         is_full = self._is_full(queue, parent_id=document.get("parent_task_id", parent_id))
         replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
@@ -244,7 +231,6 @@ class Store:
         return any(covers(task, key, enqueued_at) for covers in self.standing_cancels)
 
     def _insert(self, task: TaskRow, place: int) -> None:
-        """Store a new task. It is SCHEDULED if it must wait for its unique key or its sequence."""
         if shared_keys.follows_stopping_task(self.tasks.values(), task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None:
@@ -257,7 +243,6 @@ class Store:
         self.add_event(task, EventType.ACCEPTED)
 
     def _supersede(self, replaced: TaskRow, task: TaskRow) -> None:
-        """Cancel the waiting task of a debounce group in favor of a newer one."""
         replaced.superseded_by = task.task_id
         self.move(replaced, TaskState.CANCELED)
         self.events[-1]["data"] = {"superseded_by": task.task_id}
@@ -273,7 +258,7 @@ class Store:
         return shared_keys.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
-        """Return the parent that a document names. Only its running attempt or an inquiry may submit children."""
+        """Only the parent's running attempt or an inquiry may submit children."""
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
@@ -283,22 +268,18 @@ class Store:
             raise Refused("FAILED_PRECONDITION", "the parent's token is not its current one", field="parent_task_id")
         return parent
 
-    # -- State transitions
-
     def task(self, task_id: str) -> TaskRow:
-        """Return a task, after applying the changes that are due by now."""
         self.run_maintenance()
         if task_id not in self.tasks:
             raise Refused("NOT_FOUND", "no such object")
         return self.tasks[task_id]
 
     def with_replays(self, task_id: str) -> list[TaskRow]:
-        """Return a task, followed by its replay and the replays of that. Cancels and signals reach the last one."""
+        """Return a task and the chain of its replays. Cancels and signals reach the last one."""
         task = self.task(task_id)
         return [task, *(self.with_replays(task.replayed_as) if task.replayed_as else ())]
 
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
-        """Change the state. The event has the name of the state unless it is given."""
         had_ended = task.state in ENDS
         if task.state is TaskState.UNKNOWN and state is not TaskState.CANCELED:
             task.superseded_by = None
@@ -326,7 +307,6 @@ class Store:
             self._record(EndingKind.SETTLEMENT, ending_id, task, event)
 
     def record_failure(self, task: TaskRow) -> None:
-        """Record the task for `on_failure`, if it has ended without success and its handler is watched."""
         has_failed = task.state in ENDS and task.state is not TaskState.SUCCEEDED and task.superseded_by is None
         if has_failed and task.document["handler"] in self.watched_handlers:
             self._record(EndingKind.FAILURE, task.task_id, task, None)
@@ -351,7 +331,6 @@ class Store:
         task.history.append({**attempt, "state": "RUNNING", "started_at": format_instant(self.now())})
 
     def end_attempt(self, task: TaskRow, state: str, error: dict[str, Any] | None = None) -> None:
-        """Record the end of the running attempt, if there is one."""
         if task.history and task.history[-1]["state"] == "RUNNING":
             if state == "LOST":
                 task.losses += 1
@@ -383,7 +362,7 @@ class Store:
             self._fail(task, report)
 
     def _suspend(self, task: TaskRow, report: Report) -> None:
-        """End an attempt that waits or snoozes. It does not count against the task's attempts."""
+        """A wait does not count against the task's attempts."""
         now = self.now()
         wait = decode(report.wait or "{}")
         until = parse_instant(wait["until"]) if "until" in wait else _NEVER
@@ -403,7 +382,6 @@ class Store:
         self.move(task, TaskState.READY if is_over else TaskState.SCHEDULED, event)
 
     def _fail(self, task: TaskRow, report: Report) -> None:
-        """Fail a task or schedule its retry. If a reconcile function must decide first, make it UNKNOWN."""
         delay = _retry_delay(task, report)
         if delay is None or task.cancel_requested or task.is_past_deadline(self.now() + delay):
             self.move(task, TaskState.FAILED)
@@ -420,7 +398,6 @@ class Store:
         self.move(task, TaskState.SCHEDULED if delay else TaskState.READY, "RETRY_SCHEDULED")
 
     def lose_worker(self, task: TaskRow) -> None:
-        """End an attempt whose worker died. Recorded steps stay; an operator must decide about an open one."""
         self.end_attempt(task, "LOST")
         task.error = None if task.open_step is None else _step_unknown(task.open_step)
         if task.open_step is not None or task.retry["mode"] != "SAFE" or task.has_reconcile:
@@ -437,7 +414,7 @@ class Store:
             self.move(task, TaskState.FAILED)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
-        """Deliver a signal, once for each idempotency key. It is recorded as one of the task's steps."""
+        """A signal is recorded as one of the task's steps."""
         task = self.with_replays(task_id)[-1]
         step = f"signal:{name}"
         digest = canonical([task_id, name, payload])
@@ -466,7 +443,6 @@ class Store:
         return [child for child in self.tasks.values() if child.parent_task_id == task.task_id]
 
     def run_maintenance(self) -> None:
-        """Apply the changes that are due by now, as the server's periodic jobs do."""
         now = self.now()
         for queue in self.queues.values():
             queue.drop_ended_holds(now)
@@ -508,7 +484,6 @@ class Store:
         return task
 
     def stop(self, task: TaskRow) -> None:
-        """Cancel a task, or record the request if it is running or UNKNOWN. Maintenance does not run."""
         if task.state is TaskState.CANCELED or task.cancel_requested:
             return
         if task.state in (TaskState.RUNNING, TaskState.UNKNOWN):
@@ -519,7 +494,7 @@ class Store:
             self.move(task, TaskState.CANCELED)
 
     def reconcile(self, task_id: str, document: dict[str, Any], *, is_automatic: bool = False) -> TaskRow:
-        """Apply a decision about an UNKNOWN task. It is an operator's, or with `is_automatic` a worker's."""
+        """The decision is an operator's, or with `is_automatic` a worker's."""
         task = self.task(task_id)
         if task.state is not TaskState.UNKNOWN:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
@@ -540,11 +515,7 @@ class Store:
         return task
 
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
-        """Queue an UNKNOWN task again, unless it was canceled or superseded, or is past its deadline.
-
-        An operator's decision overrides the deadline. The task gets one more attempt if a step was open, or if it has
-        none left.
-        """
+        """An operator's decision overrides the deadline, but not a cancel."""
         now = self.now()
         had_open_step = task.open_step is not None
         task.open_step = task.error = None
@@ -570,11 +541,9 @@ class Store:
         return task
 
     def is_dead(self, task: TaskRow) -> bool:
-        """Whether the task is a dead letter."""
         return task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
 
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
-        """Submit an unsuccessful task again, with the changes in `document`, and return the new task's receipt."""
         source = self.task(task_id)
         record = self.records.get(("task.replay", key))  # It exists if this request is a repeat.
         if record is None:
@@ -596,7 +565,6 @@ class Store:
         return receipt
 
     def _link_replay(self, source: TaskRow, replay: TaskRow, *, with_steps: bool) -> None:
-        """Link a replay with its original, whose tags, steps and unfinished parent it takes over."""
         replay.replayed_from = source.task_id
         replay.tags = source.tags
         source.replayed_as = replay.task_id
@@ -619,7 +587,6 @@ def _check_replayable(source: TaskRow) -> None:
 
 
 def _conflict(receipt: dict[str, Any], options: list[str] | None) -> Refused:
-    """Return the refusal of a reused idempotency key. It names the `options` that differ, if they are known."""
     details = {"task_id": receipt["task_id"]}
     if options is not None:
         details.update(queue_id=receipt["queue_id"], created_at=receipt["created_at"], different_options=options)

@@ -23,8 +23,6 @@ _STATUSES = {"INVALID_ARGUMENT": 400, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413
 
 
 class Refused(Exception):
-    """An error response of the in-memory Orbit."""
-
     def __init__(self, code: str, message: str, **detail: Any) -> None:
         super().__init__(message)
         self.status = _STATUSES.get(code, 409)
@@ -40,10 +38,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """Check a request, and return it with its defaults filled in. Raises Refused where Orbit would.
-
-    `document` may have numbers as `Literal` text.
-    """
+    """`document` may have numbers as `Literal` text."""
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
         request = decode(encode(declared).decode(), TaskRequest)
@@ -53,8 +48,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     for fault in faults:
         code = "PAYLOAD_TOO_LARGE" if fault.is_too_large else "INVALID_ARGUMENT"
         raise Refused(code, f"{fault.field}: {fault.reason}", **fault.detail())
-    # Under the policy AGED, a missing priority means 0. It stays None for a child, which inherits its parent's, and
-    # under STRICT, where it stands for a default that may change.
+    # A child inherits its parent's priority, and under STRICT a missing one stands for a default that may change.
     is_fixed = policy is Policy.AGED and request.parent_task_id is None
     retry = (request.retry or Retry("NEVER")).with_defaults()
     return {
@@ -72,7 +66,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
 
 
 def check_name(text: object, field: str) -> None:
-    """Raise Refused for an invalid name. Callers pass the valid name "-" for an optional member that is missing."""
+    """Callers pass the valid name "-" for an optional member that is missing."""
     try:
         checked_name(text, field)
     except ConfigError as error:
@@ -80,24 +74,15 @@ def check_name(text: object, field: str) -> None:
 
 
 def digest_of(submission: dict[str, Any]) -> bytes:
-    """Return what is compared when an idempotency key is used again.
-
-    It is equal for submissions with the same content, also if they come from different attempts of a parent.
-    """
-    # Two releases can derive different `unique=True` keys from one call, so such keys are not compared.
+    """Return what is compared when an idempotency key is used again."""
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
-    # These members may differ when a submission is repeated.
     ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo"))
     return canonical({**submission, "available_at": available_at, **ignored})
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
-    """Return a digest of the call and of each option, from which a conflict can name the options that differ.
-
-    Return None for a child task, and for a payload that is not a function's arguments.
-    """
     payload = submission["payload"]
     if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
         return None
@@ -108,7 +93,7 @@ def call_digest_of(submission: dict[str, Any]) -> str | None:
 def integers(
     document: Mapping[str, Any], ranges: dict[str, tuple[int, int]], *, inside: str = ""
 ) -> dict[str, int | None]:
-    """The members named in `ranges`, checked; None for those that are missing. `inside` is the path of `document`."""
+    """Check the members named in `ranges`. `inside` is the path of `document`."""
     checked_values: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
         low, high = ranges[name]

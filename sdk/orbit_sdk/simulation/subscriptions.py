@@ -19,8 +19,6 @@ _DEPTH_MEMBERS = ("backlog_by_priority", "oldest_waiting_ms_by_priority")
 
 
 class PollingClient(OrbitClient):
-    """A client whose subscriptions poll instead of reading from a WebSocket."""
-
     def _frames(self, subscription: Subscription) -> Generator[str | bytes]:
         depths: dict[str, object] = {}
         while True:
@@ -29,7 +27,7 @@ class PollingClient(OrbitClient):
 
 
 class AsyncPollingClient(AsyncOrbitClient):
-    """The async form of `PollingClient`. It polls through the blocking client `orbit`, which does no I/O."""
+    """This polls through the blocking client `orbit`, which does no I/O."""
 
     orbit: OrbitClient
 
@@ -53,10 +51,7 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 
 
 def _new_frames(orbit: OrbitClient, subscription: Subscription, depths: dict[str, object]) -> Iterator[bytes]:
-    """Yield the next events, the backlog of each queue that has changed, and a heartbeat with the next cursor.
-
-    `depths` has the backlog that was last yielded for each queue ID, and is updated here.
-    """
+    """`depths` has the backlog that was last yielded for each queue, and is updated here."""
     page = orbit.events(after=subscription.cursor)
     if subscription.events:
         for event in page.items:

@@ -13,16 +13,13 @@ from orbit_sdk.states import ENDS, TaskState
 
 
 def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
-    """Count the task's children by outcome. A child that was replayed counts as its latest replay."""
+    """A child that was replayed counts as its latest replay."""
     children = _inherited(store, task) + _children_and_replays(store, task)
     return by_outcome(Counter(child.state.value for child in children if not child.replayed_as))
 
 
 def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> TaskRow:
-    """Cancel a task and its replays unless they have ended, and in either case their descendants.
-
-    `request` has the members of `:cancel-tree`, or those of a relay's cancel. Raises Refused.
-    """
+    """Cancel a task and its replays unless they have ended, and in either case their descendants."""
     references = [request["call"]] if "call" in request else request.get("calls", ())
     calls = Calls(references, [request["tag"]] if "tag" in request else request.get("tags", ()))
     if "revision" in request:
@@ -46,7 +43,7 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
 
 
 def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
-    """Cancel an unfinished task. With `is_tree`, that extends to the children that it has yet to submit."""
+    """With `is_tree`, the cancel extends to the children that the task has yet to submit."""
     if is_tree and task.task_id not in store.canceled_trees:
         store.canceled_trees.add(task.task_id)
         task.cancel_requested = False  # An earlier request is recorded again, as it now covers more.
@@ -71,9 +68,8 @@ def _was_reached(store: Store, root: TaskRow) -> bool:
 
 
 def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequence[str] = ()) -> int:
-    """Cancel the unfinished descendants, and return their number.
+    """With `is_tree`, descendants include the replays of children, and the children that `root` has inherited.
 
-    With `is_tree`, descendants include the replays of children, and the children that `root` has inherited as a replay.
     A child that undoes its parent's work is left out, and so is a debounced task that another call wants.
     """
     children_of = partial(_children_and_replays, store) if is_tree else store.children
@@ -97,7 +93,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequ
 
 
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
-    """Return the children of a replay's originals. A replay inherits them if it has kept its original's steps."""
+    """A replay inherits its originals' children if it has kept their steps."""
     found: list[TaskRow] = []
     while task.replayed_from and task.first_task_id:
         task = store.tasks[task.replayed_from]

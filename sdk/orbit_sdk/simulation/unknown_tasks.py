@@ -17,13 +17,11 @@ _REASON_LENGTH_MAX = 1000
 
 
 class UnknownTasks:
-    """Answers `GET /v1/unknown-tasks` and `POST /v1/tasks:reconcile`."""
-
     def __init__(self, store: Store) -> None:
         self._store = store
 
     def page(self, query: Mapping[str, str]) -> Json:
-        """Return a page of matching tasks. The cursor is a task's ID, because the caller may resolve earlier pages."""
+        """The cursor is a task's ID, because the caller may resolve earlier pages."""
         self._store.run_maintenance()
         tasks = list(self._store.tasks.values())
         if "cursor" in query:
@@ -41,7 +39,7 @@ class UnknownTasks:
         }
 
     def reconcile(self, document: Json) -> Json:
-        """Apply one decision to each listed task. Unlike a server, this has time for all, so none is `remaining`."""
+        """Unlike a server, this has time for all tasks, so none is `remaining`."""
         if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
@@ -57,7 +55,6 @@ class UnknownTasks:
         return {"resolved": resolved, "skipped": skipped, "remaining": []}
 
     def _resolve(self, task: TaskRow, revision: str, decision: str, reason: str) -> None:
-        """Reconcile one task, unless the same decision was already made at this revision. Raises Refused."""
         key = ("tasks.reconcile", f"{task.task_id} {revision}")
         record = (canonical([decision, reason]), Json())  # an idempotency record with an empty receipt
         is_repeat = self._store.records.get(key) == record
@@ -71,7 +68,7 @@ class UnknownTasks:
 
 
 def _document(task: TaskRow) -> Json:
-    """Return the task as the list shows it. There is only one worker, so all lost attempts are one incident."""
+    """There is only one worker, so all lost attempts are one incident."""
     attempt, handler = task.history[-1], task.document["handler"]
     # If the task itself has reported UNKNOWN, each handler is a separate incident.
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)

@@ -1,4 +1,4 @@
-"""Runs a Django project's tasks on an in-memory Orbit. See `orbit_sdk.testing.orbit_in_memory`."""
+"""Runs a Django project's tasks on an in-memory Orbit."""
 
 from collections.abc import Callable
 from functools import partial
@@ -22,17 +22,11 @@ from orbit_sdk.worker.handling.handlers import Handlers
 
 
 def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: ScheduleClock, *, limit: int | None) -> int:
-    """Relay and run tasks like `manage.py orbit` until none are ready. Return the number of attempts run.
-
-    A worker does all this in parallel threads. Here each round relays, runs tasks, and enqueues follow-up tasks, in
-    turn. `run_pending` is the in-memory Orbit's method that runs the ready tasks, in at most `limit` attempts.
-    """
+    """Relay, run tasks and enqueue follow-up tasks in turn, until none are ready. Return the number of attempts."""
     handlers = Handlers()
-    # `orbit_backends()` has the aliases in `TASKS` that use Orbit, and the first is the main one.
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
     follow_ups = _watch_failures(orbit, project)
-    # Submit the scheduled runs that have become due on the simulated clock.
     clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
     relays = _relays(orbit)
     ran = 0
@@ -49,7 +43,6 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
 
 
 def relay_outbox(orbit: OrbitClient) -> None:
-    """Send everything that is in the project's outbox, and run nothing."""
     if backends := orbit_backends():
         _watch_failures(orbit, ProjectTasks(next(iter(backends)), libraries=[]))
     relays = _relays(orbit)
@@ -58,12 +51,11 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 
 def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments in a stored payload, with their annotated types. An erased payload has none."""
-    # The in-memory Orbit stores numbers as they were written. Encoding and decoding gives them their Python types.
+    """An erased payload has no arguments."""
+    # The in-memory Orbit stores numbers as text.
     call = read_payload(decode(encode(payload)))
     if call is None:
         return (), {}
-    # `typed` lists the arguments that were converted to JSON, and so must be converted back.
     if not call.typed:
         return tuple(call.args), call.kwargs
     args, kwargs = types_of(task).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
@@ -71,22 +63,20 @@ def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...]
 
 
 def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FollowUps:
-    """Have Orbit record the failures of tasks with `on_failure`, and return what enqueues follow-up tasks."""
     follow_ups = FollowUps(orbit, project.backend.alias, project.names_with, project.apps, has_relay=True)
     follow_ups.failures.watch()
     return follow_ups
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
-    """Return a relay for each alias. The caller will run them, so clear the note that the outbox has unsent entries."""
+    """The caller will run the relays, so this clears the note that the outbox has unsent entries."""
     in_memory.with_outbox_entries.discard(orbit)
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]  # None is the main alias.
 
 
 def _relay_batch(relays: list[Relay]) -> int:
-    """Run each relay once. Return a positive number if any of them did work or has more to erase."""
+    """Return a positive number if any relay did work or has more to erase."""
     work = 0
     for done in map(Relay.run_once, relays):
-        # `seen` counts the round's entries and commands, and `later` counts the ones that stay pending.
         work += done.seen - done.later + done.has_more_to_erase
     return work

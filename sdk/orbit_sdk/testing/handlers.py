@@ -42,7 +42,6 @@ class _Recorder(ChildPublisher):
     """Records child tasks instead of submitting them."""
 
     def __init__(self) -> None:
-        # The base class needs credentials, which are only placeholders here.
         super().__init__(Credentials("http://in-memory.invalid", "in-memory"))
         self.published: list[tuple[str, SubmitTask]] = []
 
@@ -86,9 +85,7 @@ def run_handler(
     results recorded by earlier attempts.
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
-    # These are the members with which a server would offer the task. An atomic task or step finds its completion record
-    # by `origin`, whose form is `<digest>:<time of acceptance>`. Without `task_id`, each run gets a random origin, so
-    # that it does not skip the work that an earlier run has committed.
+    # Without `task_id`, each run gets a random origin, so that atomic work does not find an earlier run's record.
     offer = {
         "task_id": task_id or "1" * 32,  # unless another one is named, all runs are attempts of one task
         "origin": f"{task_id or secrets.token_hex(16)}:0",
@@ -103,7 +100,6 @@ def run_handler(
         "resource_key": resource_key,
         "deadline_at": None if deadline_at is None else format_instant(deadline_at),
     }
-    # With `decimals`, JSON numbers that have a fraction are read as Decimals.
     numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
     recorder = _Recorder()
     local = LocalAttempt(handler, offer, publisher=recorder, numbers=numbers, steps=steps or {})

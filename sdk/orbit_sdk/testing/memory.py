@@ -47,7 +47,6 @@ class InMemoryOrbit(SimulatedOrbit):
                 raise ConfigError("outside a Django project, pass your App or Worker: run_pending(app)")
             from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
 
-            # The base class's `_schedule_clock` submits the runs of schedules that `advance` has made due.
             return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
         return super().run_pending(handlers, limit=limit)
 
@@ -67,7 +66,6 @@ class InMemoryOrbit(SimulatedOrbit):
             return [
                 EnqueuedCall(*arguments_of(task, row.document["payload"]))
                 for row in self.store.tasks.values()
-                # A replay, or a call that a later one has superseded, is not listed.
                 if row.document["handler"] == task.module_path and not (row.replayed_from or row.superseded_by)
             ]
 
@@ -85,7 +83,6 @@ class InMemoryOrbit(SimulatedOrbit):
         super().become_unknown(task_id)
 
     def _send_outbox(self) -> None:
-        """Relay the Django project's outbox, if the test has written to it."""
         may_query = not is_in_event_loop()  # Django refuses a query in an event loop.
         has_entries = self in in_memory.with_outbox_entries  # A test that has written none may have no database.
         if has_entries and may_query:
@@ -102,13 +99,12 @@ def orbit_in_memory(*, policy: Policy | str | None = None) -> Iterator[InMemoryO
     Queues are created on first use. At the end, it warns about a requested worker crash that did not happen.
     """
     orbit = InMemoryOrbit(policy=_default_policy() if policy is None else policy)
-    make_missing_queues(orbit)  # From now on, the client creates a queue when it is first used.
+    make_missing_queues(orbit)
     before, in_memory.orbit = in_memory.orbit, orbit
     try:
         yield orbit
     finally:
         in_memory.orbit = before
-    # `deaths` has the simulated crashes that the test has requested and that have not happened.
     for step, _ in orbit.faults.deaths:
         # The test would otherwise pass without the crash that it is meant to check.
         message = f"No worker died at the step {step!r}. Check the name in die_after() or die_before_report()."

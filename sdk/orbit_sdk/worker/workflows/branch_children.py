@@ -1,7 +1,7 @@
 """Notices that the arguments of a child which a branch publishes differ between attempts.
 
-Such a child's key is derived from its arguments, so Orbit would take a changed child for a new one. A few of these keys
-are therefore recorded. A later attempt must ask for them again before it publishes a new child in a branch.
+Its key is derived from them, so Orbit would take a changed child for a new one. A few keys are therefore recorded, and
+a later attempt must ask for them again before it publishes a new child in a branch.
 """
 
 from collections import Counter

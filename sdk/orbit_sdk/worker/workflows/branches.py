@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from orbit_sdk.worker.workflows.work import Call, Work
 
-CATCH_UP_SECONDS = 10.0  # Branches need little time to get back to where they were, because they skip recorded steps.
+CATCH_UP_SECONDS = 10.0  # Branches catch up quickly, because they skip recorded steps.
 _POLL_SECONDS = 0.01
 
 
@@ -31,7 +31,7 @@ def current_task() -> asyncio.Task[object] | None:
 
 
 def sibling_tasks() -> set[asyncio.Task[object]]:
-    """Return the other asyncio tasks that run the same function as this one, as in `asyncio.gather` over a list."""
+    """Return the other asyncio tasks that run the same function as this one."""
     own = current_task()
     if own is None:
         return set()
@@ -39,5 +39,5 @@ def sibling_tasks() -> set[asyncio.Task[object]]:
 
 
 def _code_of(task: asyncio.Task[object]) -> object:
-    """Return the task's code. If that is unknown, return the task, which matches no other."""
+    """A task whose code is unknown matches no other."""
     return getattr(task.get_coro(), "cr_code", task)

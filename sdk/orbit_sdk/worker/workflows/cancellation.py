@@ -2,8 +2,7 @@
 
 Work counts as undoing if the task's code has noticed the cancel:
 
-- It begins while `Cancelled` is being handled, in an `except` or `finally` block. A loop that ignores the exception has
-  left that block when it comes to its next step, so it is refused again.
+- It begins while `Cancelled` is being handled, in an `except` or `finally` block.
 - Its branch has found `ctx.cancelled` to be true.
 - It is inside a step or an asyncio task that began in one of these ways.
 """
@@ -21,7 +20,7 @@ from orbit_sdk.worker.outcomes import Cancelled
 REQUESTED: Final = "REQUESTED"
 LEASE_LOST: Final = "LEASE_LOST"
 
-# Both hold a `Cancellation`, not a flag, because a thread of a pool keeps its context from one attempt to the next.
+# A flag would not do, because a thread of a pool keeps its context from one attempt to the next.
 _undoing: ContextVar[Cancellation | None] = ContextVar("orbit_undoing", default=None)
 _of_coroutine: ContextVar[Cancellation | None] = ContextVar("orbit_cancellation", default=None)
 
@@ -34,7 +33,7 @@ class Cancellation:
         self.has_undone = False
 
     def check_for_caller(self) -> CancelCheck:
-        """Return the check for an operation that the task's code is calling now. It may begin in another branch."""
+        """The check is taken at the call, because the operation may begin in another branch."""
         return CancelCheck(self, is_undo=self._is_caller_undoing())
 
     def notice(self) -> None:
@@ -43,7 +42,7 @@ class Cancellation:
             _undoing.set(self)
 
     def raise_if_ignored(self) -> None:
-        """Raise Cancelled for a task that returns after work was refused. Its result would claim that work."""
+        """A task must not return after work was refused, because its result would claim that work."""
         if self.has_refused and not self.has_undone:
             raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
@@ -80,7 +79,7 @@ class CancelCheck:
             raise Cancelled(LEASE_LOST)
 
     def before_new_work(self) -> None:
-        """Raise Cancelled if the operation must not begin. Work that an earlier attempt has recorded is not new."""
+        """Work that an earlier attempt has recorded is not new."""
         if self.refuses:
             self.cancellation.has_refused = True
             raise Cancelled(REQUESTED)
@@ -97,10 +96,7 @@ class CancelCheck:
             _undoing.reset(reset_token)
 
     def scope(self, step: str | None) -> str | None:
-        """Return the scope of the operation's children, which is a separate one if it undoes.
-
-        A replay does not undo, and must not take these children for those that it submits in their place.
-        """
+        """Children that undo have a scope of their own, so that a replay does not take them for its regular ones."""
         return f"{step or ''}\nundo" if self.is_undo else step
 
 
@@ -109,7 +105,7 @@ NO_CANCEL: Final = CancelCheck()
 
 @dataclass(frozen=True, slots=True)
 class _TaskFactory:
-    """Lets a new asyncio task undo too. It inherits context variables, but no exception being handled."""
+    """A new asyncio task inherits context variables, but no exception being handled."""
 
     previous: Any
 
@@ -127,7 +123,6 @@ class _TaskFactory:
 
 
 def _comes_from_cancel(error: BaseException | None) -> bool:
-    """Whether the error says that the task was canceled, or was raised while such an error was being handled."""
     stops = (Cancelled, asyncio.CancelledError)
     seen: set[int] = set()
     while error is not None and id(error) not in seen:

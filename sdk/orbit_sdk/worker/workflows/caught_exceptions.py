@@ -1,10 +1,8 @@
-"""Decides which exceptions of steps are recorded, so that later attempts take the same path through the task's code.
+"""Records the exceptions of steps, so that later attempts take the same path through the task's code.
 
-Suppose that the step "charge" raises, and the task catches that and runs the step "cancel order". If a later attempt
-ran "charge" again and it succeeded, the customer would pay for a canceled order.
-
-An exception is recorded only when the task continues, because until then it may not have been caught. If the task fails
-with it after all, as when it raises it again after a cleanup step, it is released.
+Suppose that the step "charge" raises, and the task catches that and runs "cancel order". If a later attempt ran
+"charge" again, the customer might pay for a canceled order. An exception is recorded only when the task continues,
+which shows that it was caught. If the task fails with it after all, it is released.
 """
 
 import re
@@ -25,12 +23,11 @@ class _StepException:
     step: str
     record_name: str
     error: Exception
-    outer_step: str | None  # the step whose function called this one
-    # The other branches that run the same coroutine function. They never see this exception, so if they continue, that
-    # does not mean it was caught.
+    outer_step: str | None
+    # The other branches that run the same function. If they continue, that does not mean this exception was caught.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
-    commit: Future[None] | None = None  # Resolves when Orbit has stored the record. None unless this attempt wrote it.
+    commit: Future[None] | None = None  # None unless this attempt wrote the record.
     may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
     led_to_other_work: bool = False  # The task has since done something other than sleep or try the step again.
     led_to_sleep: bool = False  # The task has since slept, before any other work.
@@ -49,7 +46,6 @@ class CaughtExceptions:
         self._done = done
         self._write = write
         self._raised: list[_StepException] = []
-        # For each step, the number in the name of its latest exception's record.
         self._numbers: Counter[str] = Counter()
         self._failures_in_a_row: list[_StepException] = []  # since a step last succeeded
         self._lock = threading.Lock()
@@ -65,18 +61,14 @@ class CaughtExceptions:
                 record = step_codec.decode_exception(self._done[name])
                 error = rebuilt(record)
                 has_lost_data = not is_faithful(error, record)
-                # A branch's exception may have been recorded only because another branch continued. The task may never
-                # have handled it, so failing on it is no divergence.
+                # A branch's exception may have been recorded only because another branch continued, and never handled.
                 may_diverge = has_lost_data and not in_branch()
                 self._add(_StepException(step, name, error, outer_step, is_recorded=True, may_diverge=may_diverge))
                 return error
         return None
 
     def step_ended(self, step: str, error: Exception | None, *, outer_step: str | None) -> None:
-        """Note that a step has returned, or has raised `error`.
-
-        The exceptions of the steps inside it are forgotten, because the task's code sees only this step's outcome.
-        """
+        """The exceptions of inner steps are forgotten, because the task's code sees only this step's outcome."""
         with self._lock:
             self._raised = [raised for raised in self._raised if raised.outer_step != step]
             if error is None:
@@ -105,25 +97,20 @@ class CaughtExceptions:
 
     @property
     def errors(self) -> list[Exception]:
-        """The exceptions whose frames are cleared after the attempt, to free memory."""
         return [raised.error for raised in (*self._raised, *self._failures_in_a_row)]
 
     @property
     def diverged_step(self) -> str | None:
-        """The step whose exception has made the task diverge, if any. Read it only once the task has failed."""
+        """Read this only once the task has failed."""
         for raised in self._raised:
             if raised.may_diverge:
                 return raised.step
         return None
 
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
-        """Release the exceptions that led to `error`, and return the commits to wait for.
+        """Release the exceptions that led to `error`, which ends `outer_step` or the attempt, and return the commits.
 
-        `error` ends `outer_step`, or the attempt if that is None. An exception led to `error` if it is `error` or one
-        of its causes, if it was being handled when `error` was raised, or if a loop tried its step and gave up.
-
-        The last two do not count if the task has done other work since the exception. That work, such as "cancel
-        order", may rely on the step's failure.
+        One that is not a cause of `error` stays if the task has done other work since, which may rely on the failure.
         """
         with self._lock:
             cause_ids = _chain(error, "__cause__")
@@ -159,11 +146,7 @@ class CaughtExceptions:
 
 
 def _retried_steps(failures: list[_StepException]) -> set[str]:
-    """Return the steps among `failures` that were another try of an earlier one.
-
-    Such a step has the same name. If the task slept in between, the names may differ in their digits, as in "fetch 1"
-    and "fetch 2".
-    """
+    """Another try has the same name. After a sleep, the digits may differ, as in "fetch 1" and "fetch 2"."""
     failures_by_step = Counter(failure.step for failure in failures)
     retried = {step for step, count in failures_by_step.items() if count > 1}
     slept_after: set[str] = set()

@@ -21,7 +21,7 @@ class ChildKeys:
         self._numbers: Counter[str | None] = Counter()  # by scope
         self._equal_children: Counter[tuple[str | None, str]] = Counter()  # by scope and digest
         self._taken_by_branches: set[str] = set()  # numbered keys
-        self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}  # by scope, from `_read_numbered`
+        self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}
         self._lock = threading.Lock()
         self._matching = threading.Lock()  # It is held during requests, so an event loop must not take it.
 
@@ -49,7 +49,7 @@ class ChildKeys:
                     return key
 
     def next_in_branch(self, scope: str | None, child: SubmitTask) -> str:
-        """Return a key from the child's content. Equal children are interchangeable, so any order numbers them."""
+        """Equal children are interchangeable, so any order numbers them."""
         options = (child.queue, child.priority, child.delay_ms, child.resource_key, child.sequence_key)
         content = digest([content_of(child), *map(str, options), str(child.fairness_key), *child.tags])
         with self._lock:
@@ -59,10 +59,7 @@ class ChildKeys:
     def repeat_numbered(
         self, scope: str | None, key: str, child: SubmitTask, find: Find, submit: Callable[[str], Accepted]
     ) -> Accepted | None:
-        """Repeat the submission of a branch's child if it has a numbered key instead of `key`, or else return None.
-
-        Releases before 2.0.0 numbered the calls in branches too, and such a task may still be waiting.
-        """
+        """Repeat a branch's child under the numbered key that a release before 2.0.0 has given it, or return None."""
         with self._matching:
             if scope not in self._earlier:
                 self._earlier[scope] = self._read_numbered(scope, find)
@@ -82,10 +79,7 @@ class ChildKeys:
         return None
 
     def _read_numbered(self, scope: str | None, find: Find) -> defaultdict[str, list[int]]:
-        """Return the numbers of the earlier children that the handler has not reached, by their content.
-
-        A child whose payload was erased is listed under its handler's name.
-        """
+        """Return the numbers of the unreached earlier children by their content, or by handler if that was erased."""
         numbers = defaultdict(list)
         number = self._numbers[scope] + 1
         while (task := find(self._key(scope, number))) is not None:

@@ -17,9 +17,7 @@ type TaskDefinition = Any
 
 
 class Parent(Caller, Protocol):
-    """Implemented by `Context`."""
-
-    # By handler and version, the function that gives a child's result the types that its task declares.
+    # By handler and version, the function that restores the types of a child's result.
     _result_readers: dict[tuple[str, str], Callable[[Any], Any]]
 
     def _require_publisher(self) -> ChildPublisher: ...
@@ -48,7 +46,6 @@ class ChildOptions(TypedDict, total=False):
 
 
 def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
-    """Return a child's submission. Raises TypeError for an argument or option that would have no effect."""
     unknown = sorted(options.keys() - ChildOptions.__optional_keys__)
     if unknown:
         known = ", ".join(sorted(ChildOptions.__optional_keys__))
@@ -89,7 +86,7 @@ def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, An
 def submission_of_child(
     task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """Return the submission of an App task with its own options. The Django integration registers its tasks here."""
+    """This handles App tasks. The Django integration registers its tasks with all three generic functions."""
     if not hasattr(task, "request"):
         kinds = "a name or a task of an App or of Django"
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
@@ -103,18 +100,15 @@ def submission_of_child(
 
 @singledispatch
 def within_tenant(task: Any, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
-    """Return the child with its tenant's keys and tags. The Django integration registers its tasks here."""
     return task._within_tenant(child, parent_tags) if hasattr(task, "_within_tenant") else child
 
 
 @singledispatch
 def result_of_child(task: Any, result: Any) -> Any:
-    """Give a child's result the types that its task declares. The Django integration registers its tasks here."""
     return task._types.result(result) if hasattr(task, "_types") else unwrapped(result)
 
 
 def with_restored_result(parent: Parent, child: SubmitTask, outcome: ChildOutcome) -> ChildOutcome:
-    """Give the result its declared types. For a child given only by name, it stays JSON."""
     read = parent._result_readers.get((child.handler, child.handler_version), unwrapped)
     return replace(outcome, result=read(outcome.result))
 
@@ -129,10 +123,7 @@ def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[An
 
 
 def adopt(parent: Parent, children: Iterable[SubmitTask]) -> list[SubmitTask]:
-    """Make each task of a gather a child of the running attempt, because Orbit wakes a parent only for its own.
-
-    Raises InvalidRequest for an option with which the parent might never get the child's result.
-    """
+    """Make each task of a gather a child of the running attempt, because Orbit wakes a parent only for its own."""
     task_id = parent.task.task_id
     adopted = []
     for number, child in enumerate(children):

@@ -23,13 +23,12 @@ class ExceptionRecord(TypedDict):
     message: str
     args: list[object]
     attributes: dict[str, object]
-    objects: dict[str, dict[str, int]]  # The integer members of the other attributes, such as a response's status code.
+    objects: dict[str, dict[str, int]]  # Other attributes' integer members, such as a response's status code.
     members: list[ExceptionRecord]
     is_complete: bool  # whether every argument and attribute comes back unchanged
 
 
 def record_of(error: Exception) -> ExceptionRecord:
-    """Describe an exception as JSON. Of an attribute that is too large or not JSON, only integer members are kept."""
     attributes = dict(vars(error))
     if isinstance(error, OSError):
         for name in _OS_ERROR_FIELDS:
@@ -50,10 +49,7 @@ def record_of(error: Exception) -> ExceptionRecord:
 
 
 def rebuilt(record: ExceptionRecord) -> Exception:
-    """Recreate an exception in its recorded class, or else in the nearest base that this process can instantiate.
-
-    No module is imported, and no `__init__` runs.
-    """
+    """Use the recorded class, or the nearest base that can be instantiated. Nothing is imported or initialized."""
     loaded = set(_subclasses(Exception))
     for path in record["classes"]:
         kinds = tuple(kind for kind in loaded if _path(kind) == path)
@@ -87,13 +83,12 @@ def _instance(kind: type[Exception], record: ExceptionRecord) -> Exception:
 
 
 def _stand_in(kinds: tuple[type[Exception], ...], message: str) -> type[Exception]:
-    """Create a subclass with a fixed message. It has several bases if a function defined the class several times."""
+    """There are several bases if a function has defined the class several times."""
     names = {"__module__": kinds[0].__module__, "__qualname__": kinds[0].__qualname__}
     return type(kinds[0].__name__, kinds, {**names, "__str__": lambda self: message, _STAND_IN: True})
 
 
 def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
-    """Yield `kind` and all its loaded subclasses, except the stand-ins from `_stand_in` and from log masking."""
     if _STAND_IN not in vars(kind):
         yield kind
         for subclass in kind.__subclasses__():
@@ -106,7 +101,7 @@ def _path(kind: type) -> str:
 
 
 def _integers_of(value: object) -> dict[str, int]:
-    """Return an object's public integer attributes. Text is left out, because requests and clients have credentials."""
+    """Text is left out, because requests and clients have credentials."""
     members: Mapping[str, object] = getattr(value, "__dict__", {})
     return {name: member for name, member in members.items() if isinstance(member, int) and not name.startswith("_")}
 
@@ -119,5 +114,5 @@ def _fits(value: object) -> bool:
 
 
 def _comes_back_unchanged(value: object) -> bool:
-    """Whether a record restores the value exactly. Tuples and enum members fit, but come back as other types."""
+    """Tuples and enum members fit, but come back as other types."""
     return _fits(value) and repr(decode(encode_text(marked(value)))) == repr(value)

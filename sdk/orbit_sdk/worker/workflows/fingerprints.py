@@ -13,8 +13,8 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 
 @dataclass(frozen=True)
 class Fingerprint:
-    ordered: str  # of the children in the given order
-    unordered: str  # of the same children in any order
+    ordered: str
+    unordered: str
 
     @classmethod
     def of(cls, children: Sequence[SubmitTask]) -> Self:
@@ -31,10 +31,9 @@ class Fingerprint:
 
 
 def positions(children: Sequence[SubmitTask], submitted: Sequence[Task], *, strict: bool) -> list[int] | None:
-    """Return for each child the position of its submitted task, or None if one has no match.
+    """Return for each child the position of an equal submitted task, or None if one has no match.
 
-    A child gets an equal task. Without `strict`, the other children get the remaining tasks in order, provided that
-    the handlers agree. Both lists must have the same length.
+    Without `strict`, the other children get the remaining tasks in order, provided that the handlers agree.
     """
     unassigned: dict[str, deque[int]] = defaultdict(deque)
     for position, task in enumerate(submitted):

@@ -1,12 +1,9 @@
-"""The errors that `ctx.gather` raises if a queue or the application is too full to accept its children.
-
-Each is a `BatchItemError`, and also the error that `ctx.publish` raises, so that one `except` clause handles both.
-"""
+"""The errors of a gather whose queue or application is full. One `except` clause handles `ctx.publish` too."""
 
 from orbit_sdk import errors
 
 _TOO_MANY_REQUESTS = 429
-# Recorded steps, errors and pickles name the classes by this path, so it must not change. That module imports them.
+# Recorded steps, errors and pickles name the classes by this path, so it must not change.
 _STORED_MODULE = "orbit_sdk.worker.handling.full_errors"
 
 
@@ -22,7 +19,6 @@ BY_CODE: dict[str, type[errors.ApiError]] = {"QUEUE_FULL": QueueFull, "APPLICATI
 
 
 def as_api_error(error: errors.ApiError | errors.BatchItemError) -> errors.ApiError:
-    """Convert the error of a batch item. Its code must be in `BY_CODE`."""
     if isinstance(error, errors.ApiError):
         return error
     return BY_CODE[error.code](

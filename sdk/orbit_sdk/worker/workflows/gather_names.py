@@ -72,7 +72,7 @@ class GatherNames:
         return next(numbered, name)
 
     def _begun(self, scope: str | None) -> dict[int, str]:
-        """Return, by number, the numbered gathers that an earlier attempt has begun and this one has not reached."""
+        """Return the numbered gathers that an earlier attempt has begun and this one has not reached."""
         begun = {}
         for name in self._recorded:
             if name not in self._taken and (number := step_codec.number_of_gather(name, scope)):
@@ -86,7 +86,6 @@ class GatherNames:
         return begun
 
     def _has_children(self, name: str, fingerprint: Fingerprint) -> bool:
-        """Whether the gather that an earlier attempt has begun under this name can be one of these children."""
         if name not in self._done:
             return GatherParts(name, self._done).have_order(fingerprint.ordered)
         recorded = GatherRecord.decode(self._done[name]).fingerprint

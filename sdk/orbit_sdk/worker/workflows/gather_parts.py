@@ -1,9 +1,7 @@
-"""Reads and writes the parts of a gather.
+"""Reads and writes the parts of a gather, without which a replay would run the first children again.
 
-Idempotency keys alone would not do: a replay has other keys, and would run the first children again.
-
-A part lists its children by position, so it also has a digest of the whole list, its `order`. When the server creates a
-replay, it writes a part for any unrecorded children. It does not know the list, so that part's `order` is empty.
+A part lists its children by position, so it also has a digest of the whole list, its `order`. That is empty in a part
+that the server has written for a replay.
 """
 
 from collections.abc import Mapping
@@ -33,11 +31,11 @@ class GatherParts:
 
     @property
     def first_parent_id(self) -> str | None:
-        """The task that submitted the first part. In a replay, that is the original."""
+        """In a replay, this is the original."""
         return self._parts[0].parent_id if self._parts else None
 
     def has_part_of(self, parent_id: str) -> bool:
-        """Whether this task has submitted a part itself. A replay also inherits the parts of its original."""
+        """A replay also inherits the parts of its original."""
         return any(part.parent_id == parent_id for part in self._parts)
 
     def have_order(self, order: str) -> bool:
@@ -55,12 +53,11 @@ class GatherParts:
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    """Return the record of a part. `task_ids` has the children by position, in ascending order."""
+    """`task_ids` must be in ascending order."""
     return GatherPart(parent_id, order, task_ids).encode()
 
 
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
-    """Whether the step limits leave room for this part, and for the record of the whole gather."""
     placeholder_ids = ["0" * 32] * children  # as long as real task ids
     gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
     return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

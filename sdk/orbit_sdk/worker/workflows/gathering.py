@@ -21,9 +21,9 @@ from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
-# A replayed task waits for the children of its original. Their end wakes only that original, so the replay polls.
+# The end of its original's children does not wake a replay, so it polls.
 REPLAY_POLL = timedelta(seconds=30)
-CAPACITY_POLL_MAX = timedelta(seconds=60)  # between two tries to submit children to a full queue
+CAPACITY_POLL_MAX = timedelta(seconds=60)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,6 @@ class Gathers:
         self._numbers = numbers
 
     def run(self, gather: Gather, admit: Admit) -> Work:
-        """Return the outcomes of the children, in order. Raises Suspended until all have ended."""
         if gather.name not in self._journal.done:
             admit()
             yield from self._submit_children(gather)
@@ -82,7 +81,6 @@ class Gathers:
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = [task_ids[position] for position in sorted(task_ids)]
-        # If a replay has inherited some of the children, the record names the original task as their parent.
         parent_id = parts.first_parent_id or self._task_id
         yield from self._journal.record(gather.name, GatherRecord(parent_id, str(fingerprint), children).encode())
 
@@ -104,11 +102,8 @@ class Gathers:
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
         """Record the `accepted` children as a part, and suspend the task until the full queue may have room.
 
-        In two cases this returns without waiting, and the gather fails:
-
-        - The record would exceed the step limits.
-        - This task has not got any child into the queue. Waiting parents count toward the queue's limit too. If parents
-          without a child could wait, they could fill the queue, and each would wait for another to end.
+        The gather fails instead if the record would exceed the step limits, or if this task has no child in the queue.
+        Parents without a child could fill the queue, and each would wait for another to end.
         """
         if accepted:
             # The end of its children makes room in the queue, so the task is woken then, or else after a while.
@@ -122,10 +117,7 @@ class Gathers:
             raise self._waits.suspended(until=self._now() + pause) from None
 
     def _match_children(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
-        """Return for each child its position among the recorded ones. Raises Fail if the children differ.
-
-        The fingerprint is empty in a record of release 1.0.0.
-        """
+        """Return each child's position among the recorded ones. A record of 1.0.0 has an empty fingerprint."""
         if len(task_ids) != len(gather.children):
             raise children_changed(gather.name)
         same_order = range(len(task_ids))

@@ -1,4 +1,4 @@
-"""Reads and writes a task's records, which Orbit stores as steps. `step_codec.py` defines their names and formats."""
+"""Reads and writes a task's records, which Orbit stores as steps."""
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -22,8 +22,7 @@ class ReportStep(Protocol):
     def __call__(self, name: str, event: str, text: str | None, wait: str | None = None, /) -> Future[None]:
         """Report a step's event. The future resolves on commit, or raises the attempt's error.
 
-        `text` is JSON: the result for DONE, and the declaration of a reconcile function for BEGUN. `wait` is the kind
-        of wait whose deadline the result is.
+        `text` is JSON: the result for DONE, and the declaration of a reconcile function for BEGUN.
         """
 
 
@@ -36,7 +35,7 @@ class Journal:
         self._numbers = numbers
 
     def record(self, name: str, result: Any, wait: step_codec.WaitKind | None = None) -> Work:
-        """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
+        """Record a result, and return it as later attempts will see it."""
         text = _encoded(name, result)
         yield self._report(name, "DONE", text, wait)
         self.is_resuming = False
@@ -53,23 +52,21 @@ class Journal:
                     raise
 
     def record_result(self, name: str, result: Any) -> Work:
-        """Record a step's return value. One that looks like the record of a wait gets a *marker* first."""
+        """A result that looks like the record of a wait gets a *marker* first."""
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)
         return (yield from self.record(name, result))
 
     def send(self, name: str, value: object) -> Future[None]:
-        """Write a record that only later attempts read. The future resolves on commit."""
+        """Write a record that only later attempts read."""
         return self._report(name, "DONE", _encoded(name, value))
 
     def result_of(self, name: str) -> Any:
-        """Return a step's recorded result. Raises Fail if an earlier attempt used the name for a wait or a gather."""
         if step_codec.is_wait_record(self.done[name]) and not self._is_marked_as_result(name):
             raise kind_changed(name)
         return self.done[name]
 
     def read(self, name: str, decode_record: Callable[[object], T]) -> T:
-        """Decode the record of a wait or a gather. Raises Fail if an earlier attempt used the name for another kind."""
         if self._is_marked_as_result(name):
             raise kind_changed(name)
         try:

@@ -1,8 +1,4 @@
-"""Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API.
-
-A retried parent submits its children again, with the same idempotency keys. If an earlier attempt ran under an older
-SDK that sent a child in another form, Orbit reports a conflict, and `publish` tries the older forms.
-"""
+"""Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API."""
 
 import threading
 import time
@@ -35,7 +31,7 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.workflows import full_errors
 
-RETRY_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
+RETRY_SECONDS = 30.0
 
 
 @dataclass(frozen=True)
@@ -53,7 +49,7 @@ class ChildOutcome:
 
 
 class BacklogFull(Exception):
-    """A queue or the application has reached `max_unfinished`. `accepted` has the ids of the other items, by index."""
+    """`max_unfinished` was reached. `accepted` has the ids of the other items, by index."""
 
     def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
         super().__init__(str(refusal))
@@ -62,8 +58,6 @@ class BacklogFull(Exception):
 
 
 class ChildPublisher:
-    """The worker's HTTP client for child tasks, created on first use unless one is given."""
-
     def __init__(self, credentials: Credentials, *, client: OrbitClient | None = None) -> None:
         self._credentials = credentials
         self._client = client
@@ -86,17 +80,15 @@ class ChildPublisher:
         return self._credentials.policy
 
     def create_missing_queues(self) -> None:
-        """From now on, create the queue of a child if it does not exist and the credential allows it."""
         with self._lock:
             if self._client is not None and not self._creates_queues:
                 make_missing_queues(self._client)
             self._creates_queues = True
 
     def expect(self, task: Any) -> None:
-        """Do nothing. A subclass that runs children itself, as in tests, overrides this to learn their functions."""
+        """A subclass that runs children itself overrides this to learn their functions."""
 
     def queue_id(self, queue: str) -> str:
-        """Return a queue's ID. Raises InvalidRequest if the queue neither exists nor can be created."""
         return _retry_until_known(partial(self._look_up_queue, queue))
 
     def _look_up_queue(self, name: str) -> str:
@@ -126,7 +118,6 @@ class ChildPublisher:
             return _retry_until_known(lambda: self.client.submit_task(key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
-        """Submit any number of tasks and return their ids, in order. Raises BacklogFull, or any other rejection."""
         task_ids: dict[int, str] = {}
         try:
             for first in range(0, len(items), BATCH_ITEMS_MAX):
@@ -152,36 +143,34 @@ class ChildPublisher:
                 raise result.error
 
     def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
-        """Submit the items as one batch, or return None if they must be submitted one at a time."""
+        """Return None if the items must be submitted one at a time."""
         try:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid
             return None
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        # The caller needs the ids of all accepted items, even if a full queue has refused others. An item with an
-        # unknown outcome may have been accepted, so the batch is repeated if the first other failure is of that kind.
+        # The caller needs the ids of all accepted items, and an item with an unknown outcome may be one of them.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
         if other_failures and other_failures[0].to_repeat:
             raise OutcomeUnknown(str(other_failures[0].error))
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
-        """Read these tasks with their payloads. Return None if one has been pruned."""
+        """Return None if a task has been pruned."""
         try:
             return _retry_until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:
             return None
 
     def find(self, key: str) -> Task | None:
-        """Return the child with this idempotency key, or None if there is none that the credential may read."""
         try:
             return _retry_until_known(partial(task_with_payload, self.client, reference_of(key)))
         except NotFound, PermissionDenied:
             return None
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
-        """Read the outcomes of these children of one parent, or of their replays. Return None if one has not ended."""
+        """Return None if a child, or its latest replay, has not ended."""
         return _retry_until_known(partial(self._read_outcomes, task_ids))
 
     def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
@@ -189,7 +178,7 @@ class ChildPublisher:
         outcomes = []
         for task_id in task_ids:
             task = siblings.get(task_id) or self.client.get_task(task_id)
-            while task.replayed_as is not None:  # The outcome of the child's latest replay counts.
+            while task.replayed_as is not None:
                 task = siblings.get(task.replayed_as) or self.client.get_task(task.replayed_as)
             if not task.ended:
                 return None
@@ -198,7 +187,7 @@ class ChildPublisher:
         return outcomes
 
     def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
-        """Return these children of one parent by id, from the list of its children instead of one request for each."""
+        """Listing the parent's children saves a request for each."""
         first = self.client.get_task(task_ids[0])
         siblings: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])

@@ -1,7 +1,4 @@
-"""Defines the answers of a reconcile function, and checks the options that declare one.
-
-A reconcile function finds out whether an interrupted task or once step took effect. `running/answering.py` calls it.
-"""
+"""The answers of a reconcile function, which finds out whether an interrupted task or once step took effect."""
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
@@ -69,7 +66,6 @@ class Answer:
 
 
 def checked_after_ms(after: object) -> int:
-    """Convert `reconcile_after` to milliseconds. Raises ConfigError."""
     if after is None:
         return AFTER_MS_DEFAULT
     seconds = after.total_seconds() if isinstance(after, timedelta) else after
@@ -79,7 +75,7 @@ def checked_after_ms(after: object) -> int:
 
 
 def accepts(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
-    """Whether `function` can be called with these arguments. A mistake would otherwise show only after a crash."""
+    """A mistake in the signature would otherwise show only after a crash."""
     try:
         signature_of(function).bind(*args, **kwargs)
     except TypeError:

@@ -1,12 +1,7 @@
 """Implements `ctx.wait_for` and `ctx.wait_for_any`, so that each wait has the same outcome in every attempt.
 
-Orbit stores a signal among the task's records. A timeout is recorded too, or a late signal would make a later attempt
-take another path through the task's code.
-
-A task may wait for the same signal again after a timeout, so each wait needs its own name:
-
-- The first wait for a single signal is named after that signal. It records only its deadline, if it has one.
-- A repeated wait, or one for several signals, has a numbered name. Its record lists the signals and the deadline.
+A timeout is recorded, or a late signal would make a later attempt take another path. The first wait for a single signal
+is named after it. A repeated wait, or one for several signals, has a numbered name.
 """
 
 from collections import Counter
@@ -25,7 +20,7 @@ from orbit_sdk.worker.workflows.work import Admit, Work
 
 
 class SignalWaits:
-    """The waits for signals of one attempt. A `scope` identifies the call of the step that a wait is in, if any."""
+    """A `scope` identifies the call of the step that a wait is in, if any."""
 
     def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
         self._journal = journal
@@ -36,15 +31,13 @@ class SignalWaits:
         self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
 
     def next_name(self, signals: Sequence[str], scope: str | None) -> str:
-        """Return the name of a new wait's record. Raises DuplicateStep unless the previous such wait has timed out."""
         key = frozenset(signals)
         is_first = key not in self._has_timed_out
         if not is_first and not self._has_timed_out[key]:
             raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
         self._has_timed_out[key] = False
         self._numbers[key, scope] += 1
-        # A wait inside a step that this attempt skips may have used the signal's name already. Its timeout must not
-        # count for this wait, which then gets a numbered name.
+        # A wait inside a skipped step may have used the signal's name. Its timeout must not count for this wait.
         first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
         is_first_for_one_signal = len(signals) == 1 and is_first
         if is_first_for_one_signal and not step_codec.is_timeout_in_other_step(first_timeout, scope):
@@ -69,8 +62,7 @@ class SignalWaits:
             return received
 
         until = yield from self._deadline(name, signals, seconds)
-        # An attempt gets the signals only at its start, so one that was woken before the deadline can lack a signal
-        # that arrived in time. The deadline is therefore compared with `woken_at`, and not with the clock.
+        # An attempt gets the signals only at its start, so the deadline is compared with that time, and not the clock.
         if until is None or self._waits.woken_at < until:
             admit()
             if len(signals) > 1:
@@ -81,7 +73,7 @@ class SignalWaits:
         return None
 
     def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
-        """Return the name and the payload of the first signal, or None. Orbit lists records in the order of arrival."""
+        """Orbit lists records in the order of their arrival."""
         by_record = {step_codec.signal_name(signal): signal for signal in signals}
         records = self._journal.done.copy()  # Another thread may add one.
         for name, payload in records.items():
@@ -100,10 +92,9 @@ class SignalWaits:
 
     @property
     def refusal(self) -> Fail | None:
-        """The error that fails the task if Orbit cannot watch all the signals of its waits for any of several.
+        """The error that fails the task if its branches together wait for more signals than Orbit watches.
 
-        Branches can together wait for more than the WAIT_SIGNALS_MAX signals that Orbit watches. A wait for one signal
-        is then merely delayed, but a wait for any of several could hang, if only the omitted signal ever arrives.
+        A wait for one signal is then merely delayed, but a wait for any of several could hang.
         """
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):
             return None
@@ -112,7 +103,6 @@ class SignalWaits:
 
 
 def checked_signals(names: Iterable[str]) -> list[str]:
-    """Return the distinct names. Raises ConfigError."""
     if isinstance(names, str) or not isinstance(names, Iterable):
         raise ConfigError(f"wait_for_any: names must be a list of signal names, not {names!r}")
     checked = {checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX): None for name in names}

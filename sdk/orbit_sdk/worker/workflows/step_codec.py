@@ -1,8 +1,6 @@
-"""Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
+"""The names and formats of records. The server reads them too.
 
-A name that contains a step's name uses a `digest` of it, so that its length is fixed.
-
-The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
+A name that contains a step's name uses a digest of it, so that its length is fixed.
 """
 
 import re
@@ -73,7 +71,6 @@ def encode_timeout(scope: str | None) -> dict[str, str] | None:
 
 
 def is_timeout_in_other_step(value: object, scope: str | None) -> bool:
-    """Whether the value records the timeout of a wait inside a step, and that step's call is not `scope`."""
     return _has_members(value, "timed_out_in") and value != encode_timeout(scope)
 
 
@@ -109,9 +106,6 @@ def needs_result_marker(result: object) -> bool:
     return _has_members(result, "until") or is_gather(result)
 
 
-# -- Names of records
-
-
 def result_marker_name(step: str) -> str:
     return f"result of step {digest([step])}"
 
@@ -129,7 +123,7 @@ def timeout_name(wait: str) -> str:
 
 
 def try_name(task_id: str, step: str, number: int) -> str:
-    """Name a failed try. A replay has another task id, so its steps get all their tries."""
+    """A replay has another task id, so its steps get all their tries."""
     return f"try {number} of step {digest([task_id, step])}"
 
 
@@ -138,12 +132,11 @@ def gather_name(number: int, scope: str | None = None) -> str:
 
 
 def branch_gather_name(number: int, children: str, scope: str | None) -> str:
-    """Name a gather in a branch. `children` is their digest, and equal gathers are numbered."""
+    """`children` is their digest."""
     return f"gather {number} of {children}{_in_scope(scope)}"
 
 
 def number_of_gather(name: str, scope: str | None) -> int | None:
-    """Undo `gather_name`. Return None for any other name."""
     match = _GATHER_NAME.fullmatch(name)
     return int(match["number"]) if match and not match["children"] and match["scope"] == _in_scope(scope) else None
 
@@ -162,7 +155,7 @@ def outcomes_name(gather: str) -> str:
 
 
 def branch_child_name(key: str) -> str:
-    """Name a child that a branch has published. A replay's key differs only before the last colon."""
+    """A replay's key differs only before the last colon."""
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 
 
@@ -171,15 +164,12 @@ def is_branch_child_name(name: str) -> bool:
 
 
 def exception_name(step: str, number: int) -> str:
-    """Name a caught exception. They are numbered, because a loop can make one step raise many times."""
+    """Exceptions are numbered, because a loop can make one step raise many times."""
     return f"exception {number} of step {digest([step])}"
 
 
 def release_name(exception: str) -> str:
     return f"{exception}:released"
-
-
-# -- Members of records
 
 
 def is_gather(value: object) -> TypeGuard[dict[str, Any]]:

@@ -34,7 +34,7 @@ class StepOptions:
     retry: object = None
 
     def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
-        """Return the JSON with which any worker can call the step's reconcile function, or None. Raises ConfigError."""
+        """Return the JSON with which any worker can call the step's reconcile function, if it has one."""
         if self.reconcile is None:
             if self.reconcile_after is not None:
                 raise ConfigError(f"step {name!r}: reconcile_after needs reconcile")
@@ -45,7 +45,7 @@ class StepOptions:
 
 
 def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
-    """Flatten `refused`, or raise TypeError. An `except` clause would notice only after the step has begun."""
+    """An `except` clause would notice an invalid class only after the step has begun."""
     if refused is None:
         return ()
     refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
@@ -57,10 +57,7 @@ def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
 
 
 def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
-    """Raise ConfigError if a keyword of `ctx.step` names an option that only `ctx.using` takes.
-
-    A function with `**kwargs` would accept it, and the step would run without the protection that its caller expects.
-    """
+    """A function with `**kwargs` would accept an option of `ctx.using`, and run without the expected protection."""
     for keyword in ("atomic", "reconcile", "reconcile_after"):
         if keyword in kwargs:
             advice = f"write using({keyword}=...).step(...) for the option, or using().step(...) for an argument"

@@ -25,7 +25,6 @@ RULE = "a function at the top level of a module that imports Done or NotDone"
 def declaration(
     step: str, function: object, after: object, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> str:
-    """Return the member `reconcile` of the step's BEGUN report, as JSON text. Raises ConfigError."""
     if not is_reconcile_function(function) or (path := _path_of(function)) is None:
         raise ConfigError(f"step {step!r}: reconcile must be {RULE}, so that another worker can call it")
     if not accepts(function, args, kwargs):
@@ -40,7 +39,6 @@ def declaration(
 
 
 def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
-    """Return the reconcile function that a step recorded, bound to the step's arguments. Raises ConfigError."""
     path = call["function"]
     function = _find(path)
     if not is_reconcile_function(function):
@@ -52,10 +50,7 @@ def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
 
 
 def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
-    """Whether the value is a function that names `Done` or `NotDone`, or whose module imports one of them.
-
-    Without this test, a stored name could make a worker call any function of a library.
-    """
+    """Without this test, a stored name could make a worker call any function of a library."""
     while isinstance(value, partial):
         value = value.func
     function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
@@ -69,18 +64,15 @@ def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
 
 
 def _path_of(function: Callable[..., object]) -> str | None:
-    """Return "module:name" for the function. A lambda, a nested function or an instance's method has none."""
-    # A process that `multiprocessing` has spawned calls the main program `__mp_main__`, but `__main__` works there too.
+    """A lambda, a nested function or an instance's method has no path."""
+    # A spawned process calls the main program `__mp_main__`, but `__main__` works there too.
     module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
     path = f"{module}:{getattr(function, '__qualname__', '')}"
     return path if _find(path) == function else None
 
 
 def _find(path: str) -> object:
-    """Return the object at "module:name", or None if there is none.
-
-    It imports only from packages that the program already uses, and runs no `__main__` script.
-    """
+    """Import only from packages that the program already uses, and run no `__main__` script."""
     package, *modules = path.partition(":")[0].split(".")
     if package not in sys.modules or "__main__" in modules:
         return None

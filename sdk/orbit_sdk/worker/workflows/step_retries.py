@@ -1,8 +1,7 @@
 """Gives a step its own tries and backoff.
 
-A failed try is recorded, and suspends the task until the backoff is over. Orbit shows the error as for a retry, but
-uses none of the task's attempts. The next attempt tries the step whenever it starts, so "Run now" needs no special
-case.
+A failed try is recorded, and suspends the task without using one of its attempts. The next attempt tries the step
+whenever it starts, so "Run now" needs no special case.
 """
 
 import random
@@ -26,7 +25,7 @@ _JITTER_RATIO = 0.2  # It only shortens a backoff, so that a test can advance it
 
 @dataclass(frozen=True, slots=True)
 class StepRetry:
-    """How one step is retried. `is_default` means that the policy is the task's `step_retry`."""
+    """`is_default` means that the policy is the task's `step_retry`."""
 
     ctx: Caller
     policy: RetryPolicy
@@ -41,7 +40,6 @@ class StepRetry:
         return self.policy.max_attempts or limits.RETRY_ATTEMPTS_DEFAULT
 
     def applies_to(self, error: BaseException) -> bool:
-        """Whether a task with this policy would be retried after the error."""
         is_safe = self.policy.mode == RetryMode.SAFE
         if isinstance(error, Fail):
             return is_safe and error.retryable
@@ -89,16 +87,15 @@ class Tries:
         """Count a failed try. Raises Suspended if another one follows, and returns if the error is final."""
         record_name, tries = self._current_try(step, retry.ctx.task.task_id)
         due_at = self._now() + retry.backoff(error, tries)
-        # The error may come from a nested step that has used up its own tries. Retrying the outer step would repeat
-        # them all, so that happens only if the outer step has a policy of its own.
+        # Retrying the outer step would repeat a nested step's used-up tries, so that needs a policy of its own.
         is_used_up = tries >= retry.tries_max or (retry.is_default and self.is_final(error))
         if is_used_up or not retry.applies_to(error) or not retry.may_run_at(due_at):
             self.final_errors.append(error)
-            # Mark the end of this series of tries, so that `_current_try` starts over if the step is called again.
+            # The count starts over if the step is called again.
             if tries > 1:
                 yield from self._journal.record_if_it_fits(record_name, step_codec.LAST_TRY)
             return
-        yield from self._journal.record(record_name, None)  # The record needs no value, because it is only counted.
+        yield from self._journal.record(record_name, None)
         place = f"step {step!r}, try {tries} of {retry.tries_max}"
         retry.ctx.log.warning("%s raised %s", place, type(error).__name__, exc_info=error)
         suspended = Suspended({"until": format_instant(due_at)}, retry_of=_failure(step, place, error))
@@ -106,10 +103,7 @@ class Tries:
         raise suspended
 
     def _current_try(self, step: str, task_id: str) -> tuple[str, int]:
-        """Return the name of this try's record, and the try's number.
-
-        The two numbers differ if the task calls a step again after it has used up its tries, which starts at try 1.
-        """
+        """Return the name of this try's record, and the try's number in its series."""
         record_number = 1
         try_number = 1
         while (name := step_codec.try_name(task_id, step, record_number)) in self._journal.done:

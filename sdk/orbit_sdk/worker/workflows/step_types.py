@@ -1,8 +1,7 @@
 """Lets a type checker compare the arguments of `ctx.step` with the parameters of the step's function.
 
-Typing allows no keyword, such as `once`, after `*args: P.args`. So there is one overload for each number of positional
-arguments (`a` to `d`), which puts the options before `*args`. No value fits the parameter `_`, so a surplus positional
-argument is an error, and is not mistaken for `once`.
+Typing allows no keyword after `*args: P.args`, so each number of positional arguments has an overload. No value fits
+the parameter `_`, so a surplus argument is not mistaken for `once`.
 """
 
 from collections.abc import Callable
@@ -16,8 +15,7 @@ B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
 
-# Nobody passes the callable in this union. It only makes mypy infer A from the step's function before it looks at the
-# argument, so that a literal argument can match a TypedDict, or a list of a wider type.
+# The callable only makes mypy infer A from the step's function first, so that a literal can match a TypedDict.
 type Arg[A] = A | Callable[[A], Never]
 Refused = type[BaseException] | tuple[type[BaseException], ...]
 Reconcile = Callable[..., object] | None

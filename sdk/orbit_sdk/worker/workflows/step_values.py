@@ -26,19 +26,16 @@ class StepValues:
         self._function = function
 
     def store(self, value: object) -> object:
-        """Return the value as it is recorded. Raises Fail."""
         try:
             form = recorded_form(value)
-            # `recorded_form` returns plain JSON itself, even if that JSON happens to look like a converted value.
+            # Plain JSON is returned as it is, even if it happens to look like a converted value.
             if form is not value and _is_converted(form):
-                # Raise unless the annotation restores the value. The last two arguments only word the message.
                 require_round_trip(value, form[_MARK], _return_annotation(self._function), "result", "->")
         except InvalidRequest as error:
             raise invalid_result(self.step, error.reason) from None
         return form
 
     def restore(self, recorded: Any) -> object:
-        """Return the value that the task receives. Raises Fail."""
         if not _is_converted(recorded):
             return recorded
         try:
@@ -49,8 +46,7 @@ class StepValues:
 
 
 def recorded_form(value: object) -> Any:
-    """Return the value as it is recorded, without checking that an annotation restores it. Raises InvalidRequest."""
-    # `stored` returns plain JSON itself, and wraps a converted value in the mark of a task's result.
+    """Unlike `store`, this does not check that an annotation restores the value."""
     form = stored(value, "result")
     if form is not value and is_wrapped(form):
         return {_MARK: unwrapped(form)}

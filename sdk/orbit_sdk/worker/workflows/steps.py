@@ -1,7 +1,4 @@
-"""Records the steps of a running task, so that no later attempt repeats them.
-
-Start with `Steps.step`. A backoff, a snooze and a hand-back suspend the task as a wait does.
-"""
+"""Records the steps of a running task, so that no later attempt repeats them."""
 
 import asyncio
 import sys
@@ -60,7 +57,6 @@ def _exception_changed(name: str, error: Exception) -> Fail:
 
 
 _inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)
-# The step whose function is running in this context.
 _current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
 
 
@@ -70,7 +66,7 @@ class _StepCall(NamedTuple):
 
 
 class Steps:
-    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them."""
+    """The steps of one attempt. `recorded` are those of earlier attempts."""
 
     def __init__(
         self,
@@ -96,16 +92,15 @@ class Steps:
         # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
         self.has_outer_transaction = False
         self._numbers = numbers
-        # What the task waits for, once it is suspended. `Context` reads it to notice a task that caught `Suspended`.
         self.wait = self._waits.pending
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
-        self.atomic_names: set[str] = set()  # the steps that run in a transaction; `handling/atomic.py` adds them
+        self.atomic_names: set[str] = set()  # the steps that run in a transaction
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self._should_hand_back = should_hand_back
-        self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
+        self._hand_back: Suspended | None = None
         self._snoozes: list[Snooze] = []
         self._handler_task: asyncio.Task[object] | None = None
         self._handler_thread: int | None = None
@@ -142,13 +137,12 @@ class Steps:
 
     @property
     def snooze(self) -> Snooze | None:
-        """The snooze that ends the attempt, if a step has raised one."""
         if self.open_step_error is not None:
             return None  # A snooze must not hide an unknown outcome.
         return prevailing_snooze(self._snoozes)
 
     def use(self, name: str) -> None:
-        """Take a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
+        """Take a name for one step of this attempt."""
         self.raise_if_handed_back()
         if self.current in self.atomic_names:
             advice = "move it before or after that step"
@@ -160,7 +154,7 @@ class Steps:
         self._used_names.add(name)
 
     def admit(self, check: CancelCheck) -> None:
-        """Raise Cancelled if a cancel forbids new work, except in a `once=True` step, which would become UNKNOWN."""
+        """A once step is not refused after a cancel, because it would become UNKNOWN."""
         if not self._is_inside_once_step():
             check.require_lease()
             check.before_new_work()
@@ -189,7 +183,7 @@ class Steps:
         return error
 
     def _suspend(self, suspended: Suspended) -> Work:
-        """Return the exception that ends a suspended attempt. Several branches can each have a reason to wait."""
+        """Choose the exception that ends a suspended attempt. Several branches can each have a reason to wait."""
         try:
             if isinstance(suspended, Snooze) and suspended not in self._snoozes:
                 # The task has snoozed outside a step. If a step's exception led to that, the step must run again.
@@ -211,10 +205,7 @@ class Steps:
             )
 
     def _refuse_in_transaction(self, name: str, *other_records: str) -> None:
-        """Raise ConfigError inside a transaction of the task, unless an earlier attempt has recorded the operation.
-
-        A wait or an error would roll back the writes of steps that are recorded as done.
-        """
+        """A wait or an error inside the task's transaction would roll back steps that are recorded as done."""
         is_recorded = any(record in self.done for record in (name, *other_records))
         if not is_recorded and (self.has_outer_transaction or has_own_transaction()):
             problem = "whose rollback would undo steps that count as done"
@@ -235,10 +226,7 @@ class Steps:
         retry: StepRetry | None = None,
         check: CancelCheck = NO_CANCEL,
     ) -> Work:
-        """Return the step's recorded result, raise its recorded exception, or run its function. See `Context.step`.
-
-        `store` converts the return value for the record. `reconcile` is the JSON that declares a reconcile function.
-        """
+        """Return the step's recorded result, raise its recorded exception, or run its function."""
         call = _StepCall(Call(function, args, kwargs), check)
         if retry is not None and retry.is_default and self._is_inside_once_step():
             retry = None  # The task's `step_retry` is ignored here, because a task cannot wait while a step is open.
@@ -283,11 +271,7 @@ class Steps:
         return result
 
     def _note_failure(self, name: str, error: Exception, retry: StepRetry | None, outer_step: str | None) -> Work:
-        """Note that a step has raised `error`, before the task's code gets it.
-
-        Raises Suspended instead if the step gets another try, and Fail if the step's function has diverged.
-        """
-        # The step's function may itself have called steps. Their exceptions are treated as in `fail`.
+        """Raises Suspended if the step gets another try, and Fail if the step's function has diverged."""
         inner_step = self._caught.diverged_step
         if inner_step is not None:
             raise _exception_changed(inner_step, error) from error
@@ -299,7 +283,6 @@ class Steps:
         self._used_names.remove(name)
 
     def _run_repeatable_step(self, name: str, call: _StepCall, store: Store) -> Work:
-        """Call the function and record its result. If the attempt is lost in between, the next one calls it again."""
         self.admit(call.check)
         with self._running_step(name):
             result = yield from self._call(name, call)
@@ -310,14 +293,13 @@ class Steps:
 
     @contextmanager
     def _running_step(self, name: str) -> Iterator[None]:
-        """Count a step as running during the block, or raise Suspended if the task is handed back."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
                 # This wait is already over, so Orbit queues the task again at once.
                 self._hand_back = self._waits.suspended(until=self._waits.woken_at)
                 if self._handler_task is not None and self.is_in_branch():
-                    # Raising in this branch is not enough. With `asyncio.gather(…, return_exceptions=True)`, the
-                    # handler would take the exception for the step's outcome, and go on.
+                    # With `asyncio.gather(…, return_exceptions=True)`, the handler would go on if only this branch
+                    # raised.
                     self._handler_task.cancel()
             self.raise_if_handed_back()
             self._running[name] = self.current
@@ -350,11 +332,10 @@ class Steps:
         return threading.get_ident() != self._handler_thread
 
     def raise_if_handed_back(self) -> None:
-        """Raise the exception that ends the attempt again, if a hand-back, a backoff or a step's snooze has begun.
+        """Raise again if a hand-back, a backoff or a step's snooze has begun.
 
-        Each operation calls this first. Otherwise a `finally` block or another branch could record a cleanup step
-        although the task has only paused. A backoff or a snooze is not raised inside a once step, because interrupting
-        that would make the task UNKNOWN.
+        Otherwise a `finally` block or another branch could record a cleanup step although the task has only paused. A
+        backoff or a snooze does not interrupt a once step, because that would make the task UNKNOWN.
         """
         backoff = self.tries.backoff
         if backoff is not None and not self._is_inside_once_step():
@@ -376,10 +357,7 @@ class Steps:
     def _run_once_step(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """Run a once step after the previous one has ended.
-
-        They run one at a time, even in several branches, because Orbit can ask an operator about only one open step.
-        """
+        """Once steps run one at a time, even in branches, because Orbit can ask about only one open step."""
         function = call.function.function
         if not callable(function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(f"step {name!r} needs a function, not {type(function).__name__}: do not call it yourself")
@@ -402,10 +380,7 @@ class Steps:
     def _open_and_call(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """Run a once step. After an error it stays open, and this raises Unknown.
-
-        Only an exception in `refused`, or the step's own snooze, says that the function had no effect.
-        """
+        """After an error the step stays open, unless the error is in `refused` or is the step's own snooze."""
         try:
             yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
@@ -459,10 +434,7 @@ class Steps:
     def name_gather(
         self, given: str | None, children: Sequence[SubmitTask], check: CancelCheck, *, strict: bool
     ) -> Work:
-        """Count a call of `ctx.gather` at once, and return work that results in the name of its record.
-
-        Raises ConfigError if the call cannot be recognized without a name.
-        """
+        """Count a call of `ctx.gather` at once, and return work that results in the name of its record."""
         scope, in_branch = check.scope(self.current), self.is_in_branch()
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:
@@ -483,8 +455,6 @@ class Steps:
     def wait_for_branches(
         self, are_behind: Callable[[], bool], error: Fail, check: CancelCheck, pause: Callable[[float], object]
     ) -> Work:
-        """Let the other branches catch up with earlier attempts before a new child. Raises `error` if they do not."""
-
         def must_wait() -> bool:
             self.raise_if_handed_back()
             self.admit(check)
@@ -496,7 +466,7 @@ class Steps:
 
     @property
     def may_be_in_step(self) -> bool:
-        """Whether the caller may be part of a step. A thread that a step's function starts does not know the step."""
+        """A thread that a step's function starts does not know the step."""
         return self.current is not None or (bool(self._running) and current_task() is None)
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:
@@ -507,7 +477,6 @@ class Steps:
         return (yield from self._gathers.run(gather, partial(self.admit, check)))
 
     def suspended_until(self, until: datetime) -> Suspended:
-        """Return the exception that ends the attempt, for a step that cannot run yet."""
         return self._waits.suspended(until=until)
 
     def record(self, name: str, result: Any) -> Work:

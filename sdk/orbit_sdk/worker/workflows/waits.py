@@ -46,10 +46,7 @@ class Waits:
     def suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
     ) -> Suspended:
-        """Add to what the task waits for, and return the exception that ends the attempt.
-
-        The waits of several branches are merged into one, which ends with the first of them.
-        """
+        """Add to what the task waits for. The waits of several branches end with the first of them."""
         if until is not None:
             pending_until = parse_instant(self.pending["until"]) if "until" in self.pending else until
             earliest = min(until, pending_until, self._now() + LONGEST_WAIT)
@@ -62,7 +59,7 @@ class Waits:
         return Suspended(self.pending)
 
     def deadline(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
-        """Return the deadline of a wait. It is recorded, so that every attempt sees the same one."""
+        """The deadline is recorded, so that every attempt sees the same one."""
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)
             yield from self._journal.record(name, encode_deadline(until), kind)

@@ -1,7 +1,6 @@
 """Defines `Work`, a type of generator that lets blocking and async tasks share the code for workflows.
 
-The generator does no I/O itself. It yields a `Call`, or a future that resolves when Orbit has committed a record. Its
-driver passes that to `perform` or `aperform`, and sends back the result.
+It does no I/O itself, but yields a `Call` or a future, which its driver passes to `perform` or `aperform`.
 """
 
 import asyncio

@@ -1,9 +1,7 @@
 """Runs atomic tasks and steps.
 
-The function's result is stored in a completion record, in the same transaction as the function's own writes. A later
-attempt that finds the record returns its result, and does not call the function. The record also answers inquiries.
-
-This module must not import Django, so the Django integration implements `CompletionRecords` and registers it here.
+A completion record commits with the function's writes, and has its result for later attempts and inquiries. This module
+must not import Django, so the Django integration implements `CompletionRecords`.
 """
 
 import inspect
@@ -51,10 +49,7 @@ class AtomicWork:
 
 
 class CompletionRecords(Protocol):
-    """The records in a project's databases. Results are JSON text.
-
-    Before `run` or `settle` returns a committed result, it submits the work's children with `submit_children`.
-    """
+    """Results are JSON text. Before a method returns a committed result, it submits the work's children."""
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
@@ -80,11 +75,7 @@ def run_atomic_task(
     *,
     may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
-    """Return the task's result, and call `function` for it unless it is committed already.
-
-    If an outage interrupts that call, the task waits and runs again if `may_repeat()` is true, and fails otherwise. A
-    rollback undoes only its writes to the database, so not every task is safe to repeat.
-    """
+    """After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes."""
     has_begun = False
 
     def call() -> str:
@@ -108,7 +99,7 @@ def run_atomic_task(
 
 
 def find_completion(database: bool | str, ctx: Parent, payload: object) -> Done | NotDone:
-    """Answer Orbit's inquiry about an atomic task. Raises RecordUnavailable, after which Orbit asks again."""
+    """Answer Orbit's inquiry about an atomic task. After RecordUnavailable, Orbit asks again."""
     # NotDone is safe, because `settle` keeps the interrupted attempt from committing later.
     text = require_records().settle(AtomicWork(ctx, database), int(ctx.fencing_token))
     return NotDone() if text is None else Done(decode(text, numbers=Numbers.LITERAL))
@@ -117,7 +108,6 @@ def find_completion(database: bool | str, ctx: Parent, payload: object) -> Done 
 def atomic_step(
     ctx: Parent, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
-    """Wrap a step's function so that its writes and its result commit together. Raises ConfigError."""
     work = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name)
     records = require_records()
     if once:
@@ -144,10 +134,8 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
-    """Return an atomic step's committed result.
-
-    The task may catch the function's exception, and continue as if the step had no effect. So earlier attempts, which
-    may still be running, are first barred from committing. If one has already committed, its result is used.
+    """The task may catch the function's exception and continue, so earlier attempts are first barred from
+    committing.
     """
     try:
         return records.run(work, function)
@@ -170,14 +158,12 @@ def postponed(ctx: Caller, reason: object) -> Suspended:
 
 
 def _postpone(ctx: Caller, reason: object) -> datetime:
-    """Log why the task waits, and return when it continues. A wait frees the slot and uses none of its retries."""
     seconds = min(ctx.attempt, PAUSE_SECONDS_MAX)
     ctx.log.warning("%s; trying again in %d s", reason, seconds)
     return datetime.now(UTC) + timedelta(seconds=seconds)
 
 
 def _encoded(result: object) -> str:
-    """Return a result as JSON text. Raises Fail if Orbit would not accept it."""
     report = report_of_result(result)
     if report.code is not None:
         raise Fail(report.code, report.message)
@@ -185,7 +171,7 @@ def _encoded(result: object) -> str:
 
 
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
-    """Return a step's result as JSON text. Raises Fail at a limit that Orbit would check only after the commit."""
+    """Orbit would check the step limits only after the commit."""
     text = _encoded(marked(result))
     require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text

@@ -1,8 +1,4 @@
-"""Submits the children that an atomic task or step has published, once its transaction has committed.
-
-They are stored in the work's completion record, so whichever attempt or inquiry finds the record can submit them. Their
-idempotency keys make that safe to repeat.
-"""
+"""Submits the children of atomic work after its commit. Any attempt or inquiry that finds its record can do that."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -33,10 +29,10 @@ class ChildrenDelayed(Exception):
 
 
 def submit_children(parent: Parent, publications: Iterable[Publication]) -> None:
-    """Submit the children of committed work. Raises ChildrenDelayed, or Unknown if Orbit refuses one.
+    """Raises ChildrenDelayed, or Unknown if Orbit refuses a child.
 
-    A failure would say that the work has had no effect, and a success would drop the child. An UNKNOWN task is shown
-    to operators, and each inquiry about it submits the child again.
+    A failure would say that the work has had no effect, and a success would drop the child. Each inquiry about an
+    UNKNOWN task submits the child again.
     """
     for key, child in publications:
         try:

@@ -21,8 +21,6 @@ from orbit_sdk.worker.workflows.work import Call, Work
 
 
 class CancellableParent(Parent, Protocol):
-    """Implemented by `Context`."""
-
     _steps: Steps | None
     _child_keys: ChildKeys
     _conflicts: list[IdempotencyConflict]  # over keys that the SDK has derived
@@ -37,7 +35,7 @@ def publish_child(
     check: CancelCheck,
     pause: Callable[[float], object],
 ) -> Work:
-    """Submit the child that `build` returns. `pause` sleeps in the caller's thread, or in its event loop."""
+    """`pause` sleeps in the caller's thread, or in its event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
     if given_key is None and keys.is_in_branch():
@@ -113,10 +111,7 @@ class _Publication:
 
 
 def call_publisher[T](parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
-    """Return `send(*args)`. If Orbit stays unreachable for an attempt that was asked to stop, raise Cancelled.
-
-    After a cancel or a deadline, Orbit does not retry a failed attempt. The connection error would then fail the task.
-    """
+    """If Orbit stays unreachable for an attempt that was asked to stop, raise Cancelled instead of failing it."""
     try:
         return send(*args)
     except OrbitError as error:
@@ -135,7 +130,7 @@ def gather_children(
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
-    """Return the work of `ctx.gather`. The call is counted at once, as the work may run later in another branch."""
+    """The call is counted at once, because its work may run later in another branch."""
     naming = steps.name_gather(name, children, check, strict=strict)
     return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
 

@@ -1,7 +1,6 @@
-"""Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks.
+"""Defines `ctx`, the first argument of a handler.
 
-The private members of `Context` are hidden from handlers, but the rest of the worker uses them. Integrations reach them
-through `AttemptState`.
+Its private members are hidden from handlers, but the worker uses them. Integrations go through `AttemptState`.
 """
 
 import asyncio
@@ -80,13 +79,12 @@ class Context:
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
-        self._steps: Steps | None = None  # set only for a handler with steps
+        self._steps: Steps | None = None
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
         self._step_values = StepValues
-        self._step_retry: RetryPolicy | None = None  # the task's default for the retries of its steps
+        self._step_retry: RetryPolicy | None = None
         self._retry_on: tuple[type[BaseException], ...] | None = None
         self._coroutine_steps = CoroutineSteps()
-        # By a child's handler and version, the function with which `gather` restores the types of the child's result.
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None
@@ -114,8 +112,6 @@ class Context:
     def tags(self) -> tuple[str, ...]:
         """The task's tags, including those that it has inherited."""
         return tuple(self.task.tags)
-
-    # -- Stopping
 
     @property
     def cancelled(self) -> bool:
@@ -150,7 +146,7 @@ class Context:
         return self._cancelled.wait(timeout)
 
     def _cancel(self, reason: str) -> None:
-        """Ask the handler to stop. The first reason is kept, unless the lease is lost later."""
+        """The first reason is kept, unless the lease is lost later."""
         with self._lock:
             self._cancellation.is_requested |= reason == REQUESTED
             self._cancellation.has_lost_lease |= reason == "LEASE_LOST"
@@ -158,8 +154,6 @@ class Context:
                 self._cancel_reason = reason
             if self._cancelled is not None:
                 self._cancelled.set()
-
-    # -- Time
 
     @property
     def deadline(self) -> datetime | None:
@@ -175,8 +169,6 @@ class Context:
         """Seconds until `deadline` by the local clock, never negative. None if there is no deadline."""
         deadline = self.deadline
         return None if deadline is None else max(0.0, (deadline - datetime.now(UTC)).total_seconds())
-
-    # -- Reporting
 
     def progress(self, percent: float | Decimal, message: str | None = None) -> None:
         """Report progress from 0 to 100. A fractional percentage is rounded down.
@@ -206,8 +198,6 @@ class Context:
         return ContextLog(
             self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler}, self.task.masking
         )
-
-    # -- Steps
 
     @step_method
     def step(
@@ -353,13 +343,12 @@ class Context:
         return default
 
     def _run(self, work: Work) -> Any:
-        """Do the work of a step or a wait. For an async handler, return a coroutine that does it."""
+        """For an async handler, return a coroutine that does the work."""
         if not self._require_steps().in_coroutine:
             return drive(work, perform)
         return self._coroutine_steps.track(work)
 
     async def _await_handler(self, handler: Awaitable[T]) -> T:
-        """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
         try:
             with self._child_keys.in_handler(), self._cancellation.in_event_loop():
                 result = await (handler if self._steps is None else self._steps.await_handler(handler))
@@ -367,8 +356,7 @@ class Context:
             await self.steps_ended()
             if self._steps is None:
                 raise
-            # If one coroutine waits while another's step with `once=True` fails, `asyncio.gather` may raise only the
-            # wait. The step's unknown outcome must take precedence.
+            # `asyncio.gather` may raise one branch's wait, but another's unknown outcome must take precedence.
             unknown = self._steps.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
@@ -411,8 +399,6 @@ class Context:
         if self._steps is None:
             raise ConfigError(f"{self.task.handler}: steps and waits need steps=True in its decorator")
         return self._steps
-
-    # -- Children
 
     def publish(
         self,
@@ -511,7 +497,7 @@ class Context:
 
 
 class AttemptState:
-    """What an integration needs of a `Context` to run a task. It is separate so that tasks do not see these members."""
+    """What an integration needs of a `Context`. It is separate so that tasks do not see these members."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -522,12 +508,10 @@ class AttemptState:
 
     @property
     def steps(self) -> Steps:
-        """The task's steps. Raises ConfigError if it has none."""
         return self._context._require_steps()
 
     @property
     def publisher(self) -> ChildPublisher:
-        """The publisher. Raises InvalidRequest if the context has no client."""
         return self._context._require_publisher()
 
     @property
@@ -553,7 +537,6 @@ class AttemptState:
         self._context._step_values = values
 
     def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:
-        """Await a coroutine handler and the steps that it has started."""
         return self._context._await_handler(handler)
 
     def failure_of(self, error: BaseException) -> BaseException:

@@ -1,7 +1,4 @@
-"""Tracks the steps and waits of an async handler.
-
-The handler may run several at once, return while one is still running, or forget to await one.
-"""
+"""Tracks the steps and waits of an async handler, which may outlive it or never be awaited."""
 
 import asyncio
 import inspect
@@ -32,7 +29,7 @@ class CoroutineSteps:
             finished.set_result(None)
 
     async def wait_until_ended(self) -> bool:
-        """Wait for the running coroutines, and close those that never started. Return whether all had started."""
+        """Return whether all coroutines had started."""
         while self._running:
             await asyncio.wait(self._running)
         never_awaited = [

@@ -1,17 +1,12 @@
 """Implements the built-in handler `orbit.flow`, which runs a chain, a group or a chord as its children.
 
-Each *stage* gathers child tasks, and passes their results to the next. A chain has a stage for each link, a group has
-one, and a chord has two.
-
-The payload is `{"flow": part, "given": [...]}`, where a part is one of these:
+Each *stage* gathers child tasks, and passes their results to the next. The payload is `{"flow": part, "given": [...]}`,
+where a part is one of these:
 
     {"handler": …, "handler_version": …, "queue": …, "args": […], "kwargs": {…}}    a task
     {"chain": [part, …]}    {"group": [part, …]}    {"chord": [part, …], "then": part}
 
-`given` holds the result of the previous stage, if there is one. A task receives it before its own arguments, unless
-its part is marked `immutable`.
-
-If the payload or a group's result would exceed Orbit's limits, it has a *short* form (`large_flows.py`).
+`given` has the previous stage's result. A task receives it before its own arguments, unless its part is `immutable`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,7 +34,7 @@ _CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
-    """Run a flow, and return its result. If one of its parts fails, the flow fails with that part's error."""
+    """If one of its parts fails, the flow fails with that part's error."""
     try:
         flow = expanded(payload["flow"])
         result = _run(ctx, flow, payload.get("given", []))
@@ -83,8 +78,7 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
-    # A result such as a UUID arrives *wrapped*: as JSON with a mark. `gather` must not convert it back, because it is
-    # passed on as JSON to the next part or to the flow's caller.
+    # `gather` must not convert a wrapped result back, because it is passed on as JSON.
     for child in children:
         ctx._result_readers[child.handler, child.handler_version] = lambda result: result
     children = [replace(child, expires_in_ms=_shortest(child.expires_in_ms, expires_in_ms)) for child in children]
@@ -96,15 +90,12 @@ def _shortest(*limits_ms: int | None) -> int | None:
 
 
 def _with_decimals_marked(ctx: Context, value: Any) -> Any:
-    """Mark the Decimals in a value, so that its reader can restore them.
-
-    A worker with `decimals=True` reads floats as Decimals too. It cannot tell which to mark, so it marks none.
-    """
+    """A worker with `decimals=True` reads floats as Decimals too. It cannot tell which to mark, so it marks none."""
     return value if ctx._require_steps()._numbers is Numbers.DECIMAL else marked(value)
 
 
 def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:
-    """Return a part's child task. If previous results are too large, omit them, or raise Fail if it needs them."""
+    """Previous results that are too large are omitted, unless the part needs them."""
     payload = _payload(ctx, part, given)
     if has_short_result(given) or is_larger(payload, PAYLOAD_BYTES_MAX):
         receiver = _receiver(part)

@@ -35,10 +35,7 @@ class RunIn(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Reconciler:
-    """A task's reconcile function. It runs in a thread of the worker, also with `process=True`.
-
-    `function` returns Done, NotDone or None, or an awaitable of one. With `atomic`, it reads the completion record.
-    """
+    """A task's reconcile function. It runs in a thread of the worker, also with `process=True`."""
 
     function: Callable[[Context, Any], object]
     after_ms: int  # the option `reconcile_after`
@@ -65,14 +62,13 @@ class Handler:
     middleware: EnterMiddleware | None = None  # wraps the reconcile functions of its steps
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`.
     sensitive: bool = False
-    # The Celery integration sets the next two. With `outlives_lease`, a lost lease neither kills the handler nor frees
-    # its slot, unless the task is safe to repeat or must not run alongside others.
+    # A lost lease neither kills such a Celery handler nor frees its slot, unless the task is repeatable or exclusive.
     outlives_lease: bool = False
     # The worker calls this after it has killed the handler's process for an overseer.
     on_kill: Callable[[Context, Report], None] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the handler for a child process. A reader cannot be pickled, so the child makes its own."""
+        """A reader cannot be pickled, so a child process makes its own."""
         return _handler, (self.name, self.version, self.function, self.run_in, self.steps, self.sensitive)
 
     @property
@@ -80,7 +76,6 @@ class Handler:
         return f"{self.name}@{self.version}"
 
     def checked_payload(self, payload: Any) -> Any:
-        """Convert the payload to the handler's annotated type. Raises a non-retryable Fail("INVALID_PAYLOAD")."""
         if self.reader is None:
             return payload
         try:
@@ -117,7 +112,6 @@ class Handlers:
         sensitive: bool = False,
         middleware: EnterMiddleware | None = None,
     ) -> Handler:
-        """Register a handler. Raises ConfigError for an invalid or taken name, or a wrong signature."""
         checked_name(name, "a handler's name")
         checked_name(version, "a handler's version")
         if (name, version) in self._handlers:
@@ -161,12 +155,11 @@ def _size_in_hello(name: str, version: str, *, has_reconcile: bool) -> int:
 def _handler(
     name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool, sensitive: bool = False
 ) -> Handler:
-    """Create a handler. Pickled handlers name this function."""
+    """Pickled handlers name this function."""
     return Handler(name, version, function, run_in, _payload_reader(function, name), steps, sensitive=sensitive)
 
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
-    """Return the reader of an annotated payload, or None. Raises ConfigError for a wrong signature."""
     positional = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
     parameters = [parameter for parameter in signature_of(function).parameters.values() if parameter.kind in positional]
     needed = [parameter for parameter in parameters if parameter.default is parameter.empty]
@@ -175,7 +168,7 @@ def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
         raise ConfigError(f"{name}: a handler must take two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:
         return None
-    # The function's other annotations may need imports that only type checkers make, so this one is resolved alone.
+    # The function's other annotations may need imports that only type checkers make.
     holder = type("Holder", (), {"__annotations__": {"payload": parameters[1].annotation}})
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     try:

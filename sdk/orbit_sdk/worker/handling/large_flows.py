@@ -21,7 +21,7 @@ _RESULTS_OF: Final = "$orbit.results_of"
 
 
 class FlowTooLarge(PayloadTooLarge, InvalidRequest):
-    """A flow exceeds a limit. Programs may catch the server's error or the outbox's, so this subclasses both."""
+    """Programs may catch the server's error or the outbox's, so this subclasses both."""
 
     def __init__(self, field: str, reason: str) -> None:
         InvalidRequest.__init__(self, field, reason)
@@ -31,7 +31,7 @@ class FlowTooLarge(PayloadTooLarge, InvalidRequest):
 
 
 def is_larger(value: object, bytes_max: int) -> bool:
-    """Whether the value's JSON exceeds the limit. An invalid value gets its own error when it is sent."""
+    """An invalid value gets its own error when it is sent."""
     try:
         return len(encode(value)) > bytes_max
     except InvalidJson:
@@ -59,7 +59,7 @@ def shortened(payload: dict[str, Any]) -> dict[str, Any]:
 def expanded(flow: Mapping[str, Any]) -> Any:
 
     def expand(task: Sequence[Any]) -> dict[str, Any]:
-        index, args, *members = task  # `members` is empty or has one dictionary, so `dict(*members)` suits both.
+        index, args, *members = task
         return {**flow["templates"][index], "args": args, **dict(*members)}
 
     return _with_tasks(flow["short"], expand) if "short" in flow else flow

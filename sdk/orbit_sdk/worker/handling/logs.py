@@ -43,7 +43,7 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
     ) -> None:
         super().__init__(logging.getLogger(_OWN_LOGGER), extra)
         self._write = write
-        # Each log call enters this again, because a thread that the task starts lacks the attempt's context variables.
+        # A thread that the task starts lacks the attempt's context variables, so each log call enters this again.
         self._masking = masking
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
@@ -87,7 +87,7 @@ class LogBuffer:
     def __init__(self) -> None:
         self._lines: deque[str] = deque()
         self._size = 0
-        self.dropped = 0  # The number of older lines that had to make room.
+        self.dropped = 0
 
     def add(self, text: str) -> None:
         text = text[-LOG_BYTES_MAX // 4 :]  # a character takes at most four bytes

@@ -1,7 +1,5 @@
 """Resets Django's database connections around each task, as Django does around each web request.
 
-Otherwise a task inherits a connection that the database has closed, or the open transaction of the task before it.
-
 In a program without Django, these functions do nothing.
 """
 
@@ -31,9 +29,7 @@ T = TypeVar("T")
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
 _thread = threading.local()
-# Inside `borrowed_connections`, the number of atomic blocks that its caller had open, by alias.
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
-# The aliases on which that caller was in a transaction of any kind.
 _borrowed_transactions: ContextVar[frozenset[str]] = ContextVar("orbit_borrowed_transactions", default=frozenset())
 _known: weakref.WeakSet[Any] = weakref.WeakSet()
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
@@ -43,8 +39,7 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
     """Reset a worker thread's connections before and after the block. A failure is printed, not raised.
 
-    With `keeps_own`, a connection that has run only own statements stays open beyond CONN_MAX_AGE. The caller, such as
-    a Celery child process, must close it once no more tasks arrive.
+    With `keeps_own`, one that has run only own statements stays open beyond CONN_MAX_AGE, until the caller closes it.
     """
     reset_connections(keeps_own=keeps_own)
     try:
@@ -81,13 +76,13 @@ def borrowed_connections() -> Iterator[None]:
 
 
 def borrowed_blocks(alias: str) -> int | None:
-    """Return how many atomic blocks the caller of `borrowed_connections` has open on a database. None in a worker."""
+    """Return the number of a test's open atomic blocks, or None in a worker."""
     depths = _borrowed.get()
     return None if depths is None else depths.get(alias, 0)
 
 
 def has_own_transaction() -> bool:
-    """Whether the running task has a transaction open in this thread. One that it has borrowed does not count."""
+    """A transaction that the task has borrowed from a test does not count."""
     connections = _connections()
     if connections is None:
         return False
@@ -113,7 +108,7 @@ def _leave_atomic_blocks(connection: Any, depth: int) -> None:
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    """Whether a transaction is open. That includes a BEGIN in plain SQL, if the driver reports it."""
+    """A BEGIN in plain SQL counts too, if the driver reports it."""
     driver = connection.connection
     if driver is None:
         return False
@@ -168,9 +163,8 @@ class DatabaseThreads:
 
     @asynccontextmanager
     async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
-        """Run the block's `sync_to_async` calls in a thread of their own. Yield its executor, or None without Django.
-
-        The block ends only when the thread is idle: a cancelled coroutine's last call may still be running.
+        """The block ends only when its thread is idle, because a cancelled coroutine's last call may still be
+        running.
         """
         if _connections() is None:
             yield None

@@ -19,9 +19,7 @@ _READ_ONLY_SETTINGS = {
     "mysql": "SHOW VARIABLES WHERE Variable_name IN"
     " ('read_only', 'innodb_read_only', 'transaction_read_only', 'tx_read_only')",
 }
-# How a server says that it has no free connection. libpq gives no SQLSTATE for a failure to connect, so PostgreSQL is
-# recognized by parts of its messages, and MySQL by its codes.
-# "too many c" matches both "too many clients" and "too many connections".
+# libpq gives no SQLSTATE for a failure to connect. "too many c" matches both "clients" and "connections".
 _FULL_TEXTS = ("too many c", "connection slots", "no more connections")
 _FULL_CODES = (1040, 1203, 1226)
 
@@ -29,7 +27,7 @@ _FULL_CODES = (1040, 1203, 1226)
 def descriptor_of(session: Any) -> int | None:
     if is_closed(session):
         return None
-    owner = owner_of_descriptor(session)  # PyMySQL's socket object, or the session itself with other drivers
+    owner = owner_of_descriptor(session)
     descriptor: int = owner.fileno() if hasattr(owner, "fileno") else -1
     return descriptor if descriptor >= 0 else None
 
@@ -40,7 +38,6 @@ def is_closed(session: Any) -> bool:
 
 
 def is_read_only(session: Any, vendor: str) -> bool:
-    """Ask the server whether the session is read-only. Raises the driver's errors."""
     with session.cursor() as cursor:
         cursor.execute(_READ_ONLY_SETTINGS[vendor])
         # On both engines, the last column is the setting's value.

@@ -1,13 +1,11 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/transactions.md).
 
-Django would keep using a useless session, so the guard closes it and drains its pool. It finds one in three ways:
+The guard closes a useless session and drains its pool. It finds one in three ways:
 
-1. A call of the driver raises an error that shows it.
-2. A call does not return, and a watchdog thread cuts it. Own statements have a time limit. A task's statement may be
-   slow on purpose, so it is cut only if the server's machine stops acknowledging packets.
-3. A *check* fails. That is a query, before a task's first one, which asks whether the session is read-only.
-
-The guard also records each failure for `outages.py`.
+ 1. A call of the driver raises an error that shows it.
+ 2. A call does not return, and is cut. Own statements have a time limit. A task's statement may be slow on purpose, so
+    it is cut only if the server's machine stops acknowledging packets.
+ 3. A *check* fails. That is a query, before a task's first one, which asks whether the session is read-only.
 """
 
 import math
@@ -28,18 +26,15 @@ from orbit_sdk.worker.databases.sockets import watchdog
 from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements
-# The limit for own statements doubles after each cut in a row, so that a slow one can finish, and few abandoned ones
-# pile up behind a lock.
+# The limit doubles after each cut in a row, so that a slow statement can finish, and few pile up behind a lock.
 DOUBLINGS_MAX = 4
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
-# How long a task waits for a connection. It is below the default lease and drain timeout, because a task that outlasts
-# those can end with an unknown outcome.
+# A wait beyond the default lease or drain timeout could leave a task's outcome unknown.
 TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
 _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
-# Inside `waiting_for_database`, the function that says whether the task was cancelled. With None, nobody waits.
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
 _failed_at: dict[str, float] = {}
@@ -74,7 +69,7 @@ def guard_new_connections(connections: Any) -> None:
 
 
 def guard_of(connection: Any) -> Guard | None:
-    """Return the connection's guard, which the first call installs. SQLite and the server's own backends need none."""
+    """The first call installs the guard. SQLite and the server's own backends need none."""
     if connection.vendor not in drivers.VENDORS:
         return None
     if hasattr(connection, "is_lost"):  # Only the backends of Orbit's server have this.
@@ -112,10 +107,7 @@ def project_statements() -> Iterator[None]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Keep the block's statements from using up the check that precedes a task's first query.
-
-    It is for statements that Orbit runs on a task's behalf. The session can die before the task's code uses it.
-    """
+    """Keep Orbit's statements from using up a task's check, because the session can die before the task uses it."""
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
         yield
@@ -136,7 +128,6 @@ def waiting_for_database(is_cancelled: Callable[[], bool]) -> Iterator[None]:
 
 
 def last_failure(alias: str) -> float:
-    """Return the monotonic time at which a thread last failed to connect, or found its session useless."""
     return _failed_at.get(alias, -math.inf)
 
 
@@ -151,10 +142,7 @@ def empty_pool(alias: str) -> Any:
 
 
 def failure_behind(error: BaseException) -> Failure | None:
-    """Return the `Failure` with which a guard marked the cause of this database error of Django's, if any.
-
-    If a task catches that error and raises its own exception, the result is None: failing was the task's decision.
-    """
+    """Return the guard's mark on Django's error. A task's own exception has none, because failing was its decision."""
     return getattr(error.__cause__, "orbit_failure", None)
 
 
@@ -165,10 +153,9 @@ def _guards() -> list[Guard]:
 
 
 class Guard:
-    """The guard of one connection. Creating it installs it.
+    """Installs itself on one connection object, because the class belongs to the project's backend.
 
-    It wraps the methods of the connection object, because the class belongs to the project's backend. It also takes the
-    place of `wrap_database_errors`, which Django enters for each call of the driver.
+    It also takes the place of `wrap_database_errors`, which Django enters for each call of the driver.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -176,8 +163,7 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # The session is checked before the next statement, which may be Orbit's own, and again before the first query
-        # of the task's code, which may come much later.
+        # The session is checked before the next statement, and again before the first query of the task's code.
         self._is_check_due = False
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
@@ -187,7 +173,7 @@ class Guard:
         self._install()
 
     def _install(self) -> None:
-        """Replace the connection's methods. Each replacement gets the replaced method as its first argument."""
+        """Each replacement gets the replaced method as its first argument."""
         connection = self._connection
         connection.wrap_database_errors = self
         # `_note_use` gets None instead, unless other code has already replaced the method on this very object.
@@ -218,8 +204,8 @@ class Guard:
             self._doublings = 0
         self._was_cut = False
         if not self._connection.in_atomic_block:
-            # If a MySQL session dies just after a COMMIT, Django cannot restore autocommit. The driver still calls the
-            # session open, and it would count as a task's transaction from then on.
+            # If a MySQL session dies just after a COMMIT, Django cannot restore autocommit, and it would count as a
+            # task's transaction from then on.
             if self.is_in_transaction and self._connection.errors_occurred:
                 self._useless_session = self._connection.connection
             self._close_if_useless()
@@ -233,7 +219,6 @@ class Guard:
         self._requests.append(request)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Mark an error that shows the session to be useless, and let Django convert it to its own exception."""
         session = self._connection.connection
         self._end_request(self._requests.pop(), session)
         if error is not None and isinstance(error, self._connection.Database.Error):
@@ -246,7 +231,7 @@ class Guard:
         self._wrap_database_errors.__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[..., object]) -> Callable[..., object]:
-        """Guard one function. Django also uses `wrap_database_errors` as a decorator."""
+        """Django also uses `wrap_database_errors` as a decorator."""
 
         def call(*args: object, **kwargs: object) -> object:
             with self:
@@ -315,10 +300,7 @@ class Guard:
             time.sleep(RECONNECT_SECONDS)
 
     def _mark_failed_connect(self, error: Exception, waits_until: float) -> None:
-        """Mark the error of a failed connect with a `Failure`. One after waiting counts as proof of an outage.
-
-        A pool's wait does not count if any of its sessions is in use, because it may just be exhausted.
-        """
+        """A wait in vain proves an outage, except in a pool whose sessions are in use, which may just be exhausted."""
         pool = self._pool
         if pool is None:
             has_waited = time.monotonic() >= waits_until
@@ -330,14 +312,14 @@ class Guard:
         vars(error)["orbit_failure"] = Failure(self._connection.alias, has_waited)
 
     def _may_wait(self, until: float) -> bool:
-        """Whether the caller is a task that may keep waiting for the main database. A pool has waited already."""
+        """A pool has waited already."""
         if _is_own.get() or self._connection.alias != MAIN_ALIAS or self._pool is not None:
             return False
         is_cancelled = _is_cancelled.get()
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
     def _is_still_read_only(self, session: Any) -> bool:
-        """Whether a new session is read-only. The database is asked only if it has recently refused a write."""
+        """The database is asked only if it has recently refused a write."""
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
             return False
         with self._limited(session):
@@ -355,8 +337,7 @@ class Guard:
         session = connect()
         if _is_own.get() and not self._is_check_due:  # A background job needs no check: it retries after an error.
             return session
-        # If even a freshly drained pool gives a read-only session, the whole database is read-only. Tasks can still
-        # read then, and replacing more sessions would not help.
+        # If even a freshly drained pool gives a read-only session, replacing more would not help, and tasks can read.
         accepts_read_only = pools.seconds_since_drain(pool) < CHECK_SECONDS
         for _ in range(pool.max_size):  # At worst, every session in the pool is useless.
             # A session without autocommit is not checked, because the check's query would begin a transaction.
@@ -375,7 +356,7 @@ class Guard:
     # -- Old sessions
 
     def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
-        """Replace `ensure_connection`, which precedes each cursor, transaction and direct use of the session."""
+        """`ensure_connection` precedes each cursor, transaction and direct use of the session."""
         if not _is_own.get():
             self.is_used_by_project = True
         if earlier_wrapper is not None:
@@ -384,7 +365,7 @@ class Guard:
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        """Check the session if that is due, and close it if it is useless. Django calls this before each cursor."""
+        """Django calls this before each cursor."""
         session = self._connection.connection
         is_due = self._is_check_due
         self._is_check_due = False
@@ -398,7 +379,6 @@ class Guard:
         check_health()
 
     def _works(self, session: Any, *, accepts_read_only: bool = False) -> bool:
-        """Whether the session responds and, on the main database, can write. A recent check is not repeated."""
         is_recent = time.monotonic() - _checked_at.get(session, -math.inf) < CHECK_SECONDS
         if is_recent and not sockets.may_be_closed(drivers.descriptor_of(session)):
             return True
@@ -414,7 +394,7 @@ class Guard:
         return not (is_read_only and must_write)
 
     def _mark_useless(self, session: Any) -> None:
-        """Note that the session must be closed, and drain its pool, whose other sessions may have failed too."""
+        """The pool is drained too, because its other sessions may have failed as well."""
         _failed_at[self._connection.alias] = time.monotonic()
         if session is not self._useless_session:
             self._useless_session = session

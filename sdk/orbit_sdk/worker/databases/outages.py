@@ -11,8 +11,8 @@ from contextlib import closing
 from orbit_sdk.worker.databases import drivers, guard
 
 _POOL_SECONDS = 1.0
-_worked_at: dict[str, float] = {}  # by alias, when a check last found the database usable
-_unusable_at: dict[str, float] = {}  # by alias, when a check last found an outage
+_worked_at: dict[str, float] = {}
+_unusable_at: dict[str, float] = {}
 
 
 def is_suspected(alias: str) -> bool:
@@ -21,7 +21,7 @@ def is_suspected(alias: str) -> bool:
 
 
 def is_unusable(alias: str) -> bool:
-    """Whether the database has an outage. One is assumed to last CHECK_SECONDS, so that not every task connects."""
+    """An outage is assumed to last CHECK_SECONDS, so that not every task connects."""
     if not is_suspected(alias):
         return False
     now = time.monotonic()
@@ -35,7 +35,6 @@ def is_unusable(alias: str) -> bool:
 
 
 def is_caused_by_outage(error: BaseException, alias: str) -> bool:
-    """Whether a task's error is a failed connection to this database during an outage. In a group, all must be."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_caused_by_outage(member, alias) for member in error.exceptions)
     failure = guard.failure_behind(error)

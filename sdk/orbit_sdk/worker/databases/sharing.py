@@ -1,7 +1,6 @@
 """Lets the background jobs of a process take turns on one of Django's connections, which stays open.
 
-A job that cannot get the shared connection within WAIT_SECONDS_MAX opens its own, so no job depends on another. Nothing
-is shared on SQLite, or if the project has a connection pool.
+A job that cannot get it soon opens its own, so no job depends on another. Nothing is shared on SQLite, or with a pool.
 """
 
 import sys
@@ -55,7 +54,7 @@ class SharedConnection:
             self._take(own)
 
     def close(self) -> None:
-        """Close the connection. If another job is using it, that job closes it later."""
+        """If another job is using the connection, that job closes it later."""
         if self._lock.acquire(blocking=False):
             try:
                 self._discard()
@@ -108,6 +107,6 @@ def _is_replaceable(connection: Any) -> bool:
 
 
 def _was_closed_by_server(connection: Any) -> bool:
-    """Whether the socket looks closed. Where it cannot tell, the next statement fails, and its job tries again."""
+    """Where this cannot tell, the next statement fails, and its job tries again."""
     descriptor = drivers.descriptor_of(connection.connection)
     return sys.platform != "win32" and descriptor is not None and sockets.may_be_closed(descriptor)

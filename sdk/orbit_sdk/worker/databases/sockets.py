@@ -1,7 +1,4 @@
-"""Detects a silent or closed connection from its socket.
-
-A `descriptor` is the file descriptor of a database connection's socket, or None if that is closed or unknown.
-"""
+"""Detects a silent or closed connection from its socket. A `descriptor` is None if it is closed or unknown."""
 
 import os
 import select
@@ -35,10 +32,7 @@ def close_at_exec(descriptor: int | None) -> None:
 
 
 def may_be_closed(descriptor: int | None) -> bool:
-    """Whether an idle connection has something to read, which usually means that the server has closed it.
-
-    Also true if that cannot be found out.
-    """
+    """An idle connection with something to read has usually been closed by the server. In doubt, this is true."""
     if sys.platform == "win32" or descriptor is None:
         return True
     poller = select.poll()

@@ -1,7 +1,6 @@
 """Repeats the logging setup of a worker's command in the child processes of `process=True` tasks.
 
-Those processes do not run the command. The setup is passed in an environment variable. If the installed SDK is replaced
-under a running worker, a child may be of a release without this module, and that child just ignores the variable.
+It travels in an environment variable, which a child of an older release can ignore.
 """
 
 import json

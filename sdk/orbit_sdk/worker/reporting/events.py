@@ -19,8 +19,7 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 logger = logging.getLogger("orbit_sdk.worker")
 
-# State changes. `Worker.run` prints them, and a quiet worker logs them.
-# Event and field names are public: they appear in the JSON output and in log records.
+# State changes, which a quiet worker logs instead. The names of events and fields are public.
 _PRINTED = {
     "started": (
         INFO,
@@ -112,8 +111,6 @@ _POLL_SECONDS = 0.005
 
 @dataclass(frozen=True)
 class EventLog:
-    """Prints one line for each state change, unless `quiet` is set. Logs the events that it does not print."""
-
     quiet: bool = True
     as_json: bool = False
 
@@ -150,10 +147,7 @@ class EventLog:
 
 
 def configured_level() -> int:
-    """Return the level that the program has chosen for the worker's logger, or NOTSET.
-
-    The root logger starts at WARNING, so that level counts as a choice only if the root logger writes to the console.
-    """
+    """The root logger starts at WARNING, so that level counts as a choice only if it writes to the console."""
     own_level = _own_level()
     if own_level:
         return own_level
@@ -188,10 +182,7 @@ def _format(template: str, fields: dict[str, Any]) -> str:
 
 
 class EventQueue:
-    """Writes events in a thread, so that a full pipe or a slow log handler cannot stop the worker's event loop.
-
-    It drops events while EVENTS_MAX are waiting, and later says how many.
-    """
+    """Writes events in a thread, so that a full pipe or a slow log handler cannot stop the worker's event loop."""
 
     def __init__(self, log: EventLog) -> None:
         self._log = log

@@ -100,12 +100,11 @@ class _JsonFormatter(logging.Formatter):
 
 
 class _JsonLines:
-    """A text stream that wraps other text in JSON. Lines that are written at once, like a traceback, stay together."""
+    """Lines that are written at once, like a traceback, stay in one JSON object."""
 
     def __init__(self, target: TextIO) -> None:
         self.target = target
-        # The text that awaits its newline. `print` writes a line in parts, so each thread has its own. A lock would not
-        # do, because a forked process could inherit it in the locked state.
+        # `print` writes a line in parts, so each thread has its own. A forked process could inherit a held lock.
         self._unfinished: dict[int, str] = {}
 
     def write(self, text: str) -> int:

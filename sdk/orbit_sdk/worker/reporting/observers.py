@@ -10,10 +10,7 @@ from orbit_sdk.worker.reporting.masking.scopes import masked
 
 @contextmanager
 def errors_printed(action: str, *, also: type[BaseException] = Exception) -> Iterator[None]:
-    """Print an error of the block to standard error instead of raising it. Logging itself may be what failed.
-
-    `action` describes the block in the message. `also` is caught in addition to Exception and SystemExit.
-    """
+    """Print an error of the block to standard error, because logging itself may be what failed."""
     try:
         yield
     except Exception, SystemExit, also:

@@ -21,7 +21,7 @@ class Beat:
 
 
 class Pulse:
-    """Calls `listener` about every BEAT_SECONDS. Used in the connection's event loop only."""
+    """Use this only in the connection's event loop."""
 
     def __init__(self, listener: Callable[[Beat], None]) -> None:
         self._listener = listener
@@ -40,7 +40,7 @@ class Pulse:
             self._report()
 
     def begin(self, attempt_id: str, timeout_seconds: float) -> None:
-        """Note an attempt's timeout. Call this before its handler starts, which may not let the loop run again."""
+        """Call this before the handler starts, which may not let the loop run again."""
         self._deadlines[attempt_id] = time.monotonic() + timeout_seconds
         self._correct_deadline()
 
@@ -50,7 +50,7 @@ class Pulse:
             self._correct_deadline()
 
     def _correct_deadline(self) -> None:
-        """Send a beat if the reported deadline is off. The supervisor could kill too early, or spare a hung process."""
+        """With a wrong deadline, the supervisor could kill too early, or spare a hung process."""
         deadline = max(self._deadlines.values())
         latest_acceptable = deadline + 2 * BEAT_SECONDS  # the margin that `_report` adds, and one more beat
         if not deadline <= self._reported_deadline <= latest_acceptable:

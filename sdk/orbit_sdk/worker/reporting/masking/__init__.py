@@ -1,5 +1,5 @@
-"""Hides the arguments of sensitive tasks. Start with `scopes.py`.
+"""Hides the arguments of sensitive tasks.
 
-A `Mask` replaces one task's arguments with `***`: in a text when it is called, and in nested data with `in_data`. It
-looks for every string and number of the payload, also in the *forms* that `repr`, JSON and URLs give them.
+A `Mask` replaces every string and number of one task's payload with `***`, also in the *forms* that `repr`, JSON and
+URLs give them.
 """

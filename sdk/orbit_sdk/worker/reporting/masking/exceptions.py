@@ -57,15 +57,14 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
 
 @lru_cache(maxsize=256)
 def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseException]:
-    """Return a plain class with the name of a real one, whose constructor or message may need other data."""
+    """The real class's constructor or message may need other data."""
     base = ExceptionGroup if is_group else Exception
-    # The mark keeps `exception_records.rebuilt` from taking this class for the real one, which has the same name.
+    # The mark keeps a recorded exception from being rebuilt in this class instead of the real one.
     attributes = {"__module__": module, "__qualname__": name, "_orbit_stand_in": True}
     return type(name.rpartition(".")[2], (base,), attributes)
 
 
 def _without_variables(frames: TracebackType | None) -> TracebackType | None:
-    """Return a traceback with the same files, functions and lines, whose frames have no variables."""
     copied = None
     for frame, line in reversed(list(traceback.walk_tb(frames))):
         real = frame.f_code
@@ -80,8 +79,5 @@ def _without_variables(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _empty() -> Iterator[None]:
-    """Supply the code of the copied frames.
-
-    Until a generator starts, its frame has no caller, through which a log handler could reach variables.
-    """
+    """Until a generator starts, its frame has no caller, through which a log handler could reach variables."""
     yield

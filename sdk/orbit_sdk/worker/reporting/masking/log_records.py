@@ -22,7 +22,7 @@ def install() -> None:
 
 
 class _MaskedRecords:
-    """A factory of log records that masks them. Unlike a filter, it covers every logger and handler."""
+    """Unlike a filter, a factory of records covers every logger and handler."""
 
     def __init__(self) -> None:
         self._create = logging.getLogRecordFactory()
@@ -51,10 +51,7 @@ def _message_of(record: logging.LogRecord) -> str:
 
 
 def _wrap_processors(structlog: Any) -> None:
-    """Add masking to the first and the last of structlog's processors.
-
-    Cached loggers share the list, and other threads may be reading it, so it keeps its identity and its length.
-    """
+    """Cached loggers share the list, and other threads may be reading it, so it keeps its identity and its length."""
     processors = structlog.get_config()["processors"]
     if not isinstance(processors, list):
         processors = list(processors)
@@ -67,11 +64,7 @@ def _wrap_processors(structlog: Any) -> None:
 
 @dataclass(frozen=True)
 class _MaskedProcessor:
-    """Masks a structlog event before the processor that it wraps.
-
-    Any processor may read the exception or add values. So the exception is masked before the first one, and the values
-    before the last, which is the renderer.
-    """
+    """Any processor may read the exception or add values, so the first masks the one, and the renderer the others."""
 
     process: Callable[[Any, str, Any], Any]
     is_renderer: bool

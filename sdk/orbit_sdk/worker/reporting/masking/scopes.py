@@ -1,12 +1,7 @@
 """Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry.
 
-    with masking({"password": "hunter2"}, when=True):
-        logger.info("Trying hunter2")    # logs "Trying ***"
-        masked("hunter2 is wrong")       # returns "*** is wrong"
-        raise ValueError("hunter2")
-
-The block's `Mask` is kept in `attempt_scope`, a context variable, where the hooks in logging and Sentry find it. An
-exception is usually logged after it has left the block, so the mask is also attached to the exception.
+The hooks find a block's `Mask` in `attempt_scope`. An exception is usually logged after it has left the block, so the
+mask is also attached to it.
 """
 
 from collections.abc import Iterator
@@ -18,10 +13,7 @@ from orbit_sdk.worker.reporting.masking.values import Mask, mask_for
 
 
 def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """Hide the values in `payload` during a block, if `when` is true.
-
-    If logs are already masked, as when one sensitive task enqueues another, the block keeps the outer mask instead.
-    """
+    """Hide the values in `payload` during a block. Inside another such block, the outer mask is kept instead."""
     if not when:
         return nullcontext()
     outer_mask = mask_for()
@@ -30,20 +22,16 @@ def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
 
 
 def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """Like `masking`, but hide the values only in the reports about an exception that leaves the block.
-
-    This is cheaper for a large payload, such as that of `enqueue_many()`, which is not read unless the block raises.
-    """
+    """Mask only an exception that leaves the block. This is cheaper, because the payload is read only then."""
     if not when:
         return nullcontext()
     return _masking_only_errors(payload)
 
 
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
-    """Hide further texts during a block, such as the decoded arguments of a pickled Celery message.
+    """Hide further texts, such as the decoded arguments of a pickled Celery message.
 
-    Inside a block that has a mask, the texts are added to that mask, and stay hidden until that block ends. Otherwise
-    they get a new mask, which logs and Sentry use only with `in_logging`. `masked` and `masked_json` always use it.
+    They join the current mask until its block ends, or get a new one, which logs and Sentry use only with `in_logging`.
     """
     attempt_values = attempt_scope.current()
     mask = attempt_values.mask

@@ -32,10 +32,7 @@ def install() -> None:
 
 
 def hide_payloads() -> None:
-    """Keep the variables of Orbit's frames and the parameters of its queries out of Sentry's events.
-
-    This is for a process that may store or relay a sensitive task without running it.
-    """
+    """Keep Orbit's variables and query parameters out of Sentry, in a process that stores or relays sensitive tasks."""
     _wrap(*_EVENT_HOOKS)
 
 
@@ -55,11 +52,7 @@ def _wrap(*names: str) -> None:
 
 @dataclass(frozen=True)
 class _Hook:
-    """Masks an item before Sentry sends it.
-
-    `own` is the hook that the program has configured, if any. It runs before the masking, because it may add sensitive
-    data from the exception to the item.
-    """
+    """The program's `own` hook runs before the masking, because it may add sensitive data from the exception."""
 
     own: Callable[[Item, Item], Item | None] | None
     options: Mapping[str, Any] = field(repr=False, compare=False)
@@ -67,8 +60,7 @@ class _Hook:
 
     def __call__(self, original_item: Item, hint: Item) -> Item | None:
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
-        # A masked log record carries only a copy of its exception (`exceptions.py`). The program's hook and Sentry's
-        # options expect the real exception, so it is put back.
+        # A masked log record has only a copy of its exception, but the program's hook and Sentry expect the real one.
         if error is not None and error is not original_of(error):
             error = original_of(error)
             hint["exc_info"] = exc_info_of(error)  # Sentry passes the same hint to `error_sampler` afterwards.
@@ -89,16 +81,12 @@ class _Hook:
         return _masked_item(item, mask)
 
     def _is_ignored(self, error: BaseException) -> bool:
-        """Apply the classes in `ignore_errors`. Sentry has checked the masked copy, which matches only by name."""
+        """Sentry has checked `ignore_errors` against the masked copy, which matches only by name."""
         return any(not isinstance(kind, str) and isinstance(error, kind) for kind in self.options["ignore_errors"])
 
 
 def _drop_variables(item: Item, *, only_orbits: bool) -> None:
-    """Remove local variables, SQL parameters and Celery's arguments from an item.
-
-    `only_orbits` is for an item that concerns no sensitive task. It keeps the program's values, but Orbit's own frames
-    and queries still lose theirs, because they can contain the payload of any task.
-    """
+    """With `only_orbits`, the program's values stay. Orbit's frames and queries can contain any task's payload."""
     for frame in _frames_in(item):
         if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
             frame.pop("vars", None)

@@ -1,8 +1,4 @@
-"""Replaces the values of a sensitive task's arguments in texts, and finds the mask that applies to a report.
-
-A `Mask` collects every string and number in a task's payload. A log line or an error may show such a value in another
-form, such as escaped by `repr` or quoted in a URL, so the mask searches each text for all those forms.
-"""
+"""Replaces the values of a sensitive task's arguments in texts, and finds the mask that applies to a report."""
 
 import json
 import re
@@ -22,16 +18,12 @@ _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part
 # Sentry and Celery shorten long texts with "...".
 _CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")
 _FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
-# The members that the payload of a Django task or an App task can have. Only `args` and `kwargs` are secret.
 _CALL_MEMBERS = {"id", "args", "kwargs", "priority", "typed"}
 _ATTACHED = "_orbit_mask"
 
 
 class Mask:
-    """Replaces the values of one task's arguments with `***` in any text with which it is called.
-
-    Without `in_logging`, it applies only where the SDK calls it, and not to log records or Sentry.
-    """
+    """Without `in_logging`, a mask applies only where the SDK calls it, and not to log records or Sentry."""
 
     def __init__(self, payload: object, *, in_logging: bool = True) -> None:
         self.in_logging = in_logging
@@ -42,7 +34,7 @@ class Mask:
         vars(self).pop("_forms", None)
 
     def __call__(self, text: str) -> str:
-        """Return the masked text. A short value is masked only as a whole word: 123 is not masked in 41235."""
+        """A short value is masked only as a whole word: 123 is not masked in 41235."""
         for form in self._forms:
             if len(form) >= _DISTINCT_LENGTH:
                 text = text.replace(form, MASK)
@@ -54,10 +46,7 @@ class Mask:
         return MASK if any(token[0] in form for form in self._forms) else token[0]
 
     def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
-        """Return a masked copy of nested data, in which each key or value that shows an argument becomes text.
-
-        `within` has the ids of the enclosing containers, because data can contain itself.
-        """
+        """Return a masked copy. `within` has the ids of the enclosing containers, because data can contain itself."""
         if id(value) in within:
             return MASK
         within = (*within, id(value))
@@ -104,7 +93,7 @@ def _secret_part(payload: object) -> object:
 
 
 def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
-    """Yield the texts to mask in a value. Celery's arguments can be any objects, and can contain themselves."""
+    """Celery's arguments can be any objects, and can contain themselves."""
     if id(value) in within or isinstance(value, bool | None):
         return
     if isinstance(value, dict):
@@ -120,7 +109,6 @@ def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
 
 
 def mask_for(error: BaseException | None = None) -> Mask | None:
-    """Return the mask of the running task, or else that of the exception."""
     current = attempt_scope.current().mask
     if isinstance(current, Mask) and current.in_logging:
         return current

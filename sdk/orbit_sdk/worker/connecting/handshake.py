@@ -26,7 +26,7 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
 CLOSE_SECONDS = 2.0
 LOOKUP_SECONDS = 5.0
-VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive protocol errors.
+VIOLATIONS_MAX = 3
 # Codes with three digits are HTTP statuses of the handshake, and those with four are WebSocket close codes.
 _CREDENTIAL_REFUSED = (401, 4401)
 _FORBIDDEN = (400, 403, 4403)
@@ -49,7 +49,7 @@ class ConnectionFailure(Exception):
 
 
 class Connector:
-    """Opens a worker's connections. It calls `on_credentials` when it changes to another server or token."""
+    """Calls `on_credentials` when it changes to another server or token."""
 
     def __init__(
         self,
@@ -71,7 +71,6 @@ class Connector:
         self._violations = 0
 
     async def open(self) -> ClientConnection:
-        """Connect to the chosen server. Raises ConnectionFailure, or ConfigError for an unusable proxy."""
         self._tried_urls.add(self.credentials.url)
         try:
             return await open_websocket(self.credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
@@ -108,7 +107,7 @@ class Connector:
         self._old_urls.clear()
 
     def on_failure(self, failure: ConnectionFailure) -> None:
-        """Handle a lost or refused connection. Raises WorkerRefused if reconnecting cannot help."""
+        """Raises WorkerRefused if reconnecting cannot help."""
         if self._protocol.connection.is_server_too_old:
             self._log_old_server()  # The worker keeps trying, so that it starts after the server's upgrade.
             return
@@ -160,7 +159,6 @@ class Connector:
             self._use(replace(self.credentials, url=untried[0]))
 
     def _renew_credential(self) -> bool:
-        """Read the credentials file again, and return whether it has another token."""
         fresh = self.credentials.read_again()
         if fresh.token == self.credentials.token:
             return False
@@ -179,9 +177,8 @@ class Connector:
 
 
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
-    """Connect to the server. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
     proxy = proxy_for(credentials.url) if credentials.use_proxy else None
-    # The variables of the library's stack frames contain the token, so those frames are removed from any exception.
+    # The library's stack frames contain the token.
     with proxy_errors(credentials.url), HiddenFrames():
         websocket = await _Connect(
             credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
@@ -201,7 +198,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
-    """Return why Orbit refused a handshake, or None if the response is not Orbit's, but for example a proxy's."""
+    """Return None if the response is not Orbit's, but for example a proxy's."""
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None

@@ -34,7 +34,7 @@ _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, goi
 
 
 class Link:
-    """Connects and reconnects during one run of a worker. It belongs to the event loop in which it is created."""
+    """Belongs to the event loop in which it is created."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class Link:
             self._connection.transport.abort()
 
     async def _serve_connection(self) -> None:
-        """Open and serve one connection. Returns after an intended close, and raises ConnectionFailure otherwise."""
+        """Return after an intended close, and raise ConnectionFailure otherwise."""
         websocket = await self._connector.open()
         writer: asyncio.Task[None] | None = None
         try:
@@ -137,7 +137,6 @@ class Link:
                 await websocket.close()
 
     async def _greet(self, websocket: ClientConnection) -> None:
-        """Send `hello`, and wait for the server's `welcome`. Raises TimeoutError."""
         hello = self._protocol.connected(elapsed())
         await websocket.send(hello)
         async with asyncio.timeout(OPEN_SECONDS):
@@ -147,7 +146,6 @@ class Link:
         self._on_welcome()
 
     def _raise_unless_intended(self, closed: ConnectionClosed) -> None:
-        """Raise ConnectionFailure, unless the worker was done with the connection and the server gave no error."""
         done = self._is_done()
         close_frame = closed.rcvd
         if close_frame is None:

@@ -43,8 +43,8 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        # The server delays the next run of a Celery task that is not safe to repeat until its attempt ends. So the
-        # handler may continue without its lease, unless a key forbids other tasks to run alongside it.
+        # The server delays the next run of a Celery task that is not repeatable until its attempt ends, so the handler
+        # may continue without its lease.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
@@ -74,7 +74,6 @@ class ActiveAttempts:
                 self._runners.threads.retire_one()
 
     def report_known_outcomes(self, now: float, drain_ends_at: float) -> None:
-        """Report the attempts whose observers block, and reuse their slots."""
         for attempt, outcome in self.lingering.take_due(now, drain_ends_at):
             was_stuck = self._report(attempt, outcome())
             # `abandon` has already replaced the thread of a stuck handler.

@@ -15,8 +15,6 @@ from orbit_sdk.worker.workflows.steps import Steps
 
 
 class HandBackRule(Protocol):
-    """Decides whether a task with steps hands back. `Stopping` implements this."""
-
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool: ...
 
 

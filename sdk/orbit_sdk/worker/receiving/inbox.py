@@ -16,10 +16,7 @@ QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than th
 
 
 class Inbox:
-    """Queues the outcomes, steps, progress and log lines of handlers.
-
-    It calls `on_wake` in the event loop in which it is created, once for everything that has arrived by then.
-    """
+    """Calls `on_wake` in the event loop in which it is created, once for everything that has arrived by then."""
 
     def __init__(self, protocol: WorkerProtocol, on_wake: Callable[[], None]) -> None:
         self._protocol = protocol
@@ -34,7 +31,7 @@ class Inbox:
     # -- In any thread
 
     def end(self, attempt: Attempt, report: Report | None) -> None:
-        """Queue a handler's outcome. Without a `report`, the attempt's lease is left to expire."""
+        """Without a `report`, the attempt's lease is left to expire."""
         self._ended.append((attempt, report))
         self.wake()
 

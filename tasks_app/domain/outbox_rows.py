@@ -20,7 +20,7 @@ from tasks_app.domain import deletion
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans import editing, positions
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order, clock_correction
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, StandingCancel, clock_correction
 from tasks_app.domain.tasks.controls import relayed_cancels
 from tasks_app.domain.tasks.records import references
 from tasks_app.domain.tasks.submission import batches
@@ -167,7 +167,7 @@ class Delivery:
             enqueued_at=position.written_at + clock_correction,
             from_acceptance=row.from_acceptance,
             position=position,
-            canceled_by=None if row.cancel is None else Order(0, Criteria(), self.actor, row.cancel.reason),
+            canceled_by=None if row.cancel is None else StandingCancel(0, Criteria(), self.actor, row.cancel.reason),
         )
 
     def _accept(self, calls: Sequence[Submission]) -> list[Answer]:

@@ -3,7 +3,7 @@
 import pytest
 from django.test import Client
 
-from tasks_app.admin.dashboard.getting_started import Step
+from tasks_app.admin.dashboard.getting_started import ChecklistItem
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import DERIVED_NAME, revoke_credential
@@ -15,7 +15,7 @@ from tests.support.admin.setup_forms import add, owners
 from tests.tasks_app.factories import make_tenant
 
 
-def steps(client: Client) -> list[Step]:
+def steps(client: Client) -> list[ChecklistItem]:
     return client.get(START).context["getting_started"]
 
 

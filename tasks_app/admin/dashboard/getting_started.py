@@ -44,7 +44,7 @@ ORBIT_CREDENTIALS_FILE=orbit.credentials.json python worker.py"""
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ChecklistItem:
     title: StrOrPromise
     text: StrOrPromise
     is_done: bool
@@ -56,7 +56,7 @@ class Step:
     is_next: bool = False
 
 
-def steps(request: HttpRequest) -> list[Step]:
+def steps(request: HttpRequest) -> list[ChecklistItem]:
     """Returns the steps for the user's tenants, or none if a task has already started or ended."""
     operator = operator_of_request(request)
     if not request.user.has_perm("tasks_app.view_queue") or not is_new(operator):
@@ -66,7 +66,7 @@ def steps(request: HttpRequest) -> list[Step]:
     return [replace(step, is_next=step is upcoming) for step in checklist]
 
 
-def _steps_of(operator: Operator) -> list[Step]:
+def _steps_of(operator: Operator) -> list[ChecklistItem]:
     is_restricted = operator.application_ids is not None
     application, namespace, queue = _being_set_up(operator)
     credentials = _worker_credentials(queue)
@@ -80,7 +80,7 @@ def _steps_of(operator: Operator) -> list[Step]:
         return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(query)}"
 
     *setup, worker, task = [
-        Step(
+        ChecklistItem(
             _("Add application"),
             _("The project or customer that the tasks belong to."),
             is_done=application is not None,
@@ -88,7 +88,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             is_possible=True,
             address=form(Right.CREATE_TENANTS, "application", "add"),
         ),
-        Step(
+        ChecklistItem(
             _("Add namespace"),
             _("A separate set of queues and tasks, such as one environment."),
             is_done=namespace is not None,
@@ -96,7 +96,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             is_possible=application is not None,
             address=form(Right.CREATE_TENANTS, "namespace", "add", application=application),
         ),
-        Step(
+        ChecklistItem(
             _("Add queue"),
             _("It holds tasks until a worker runs them."),
             is_done=queue is not None,
@@ -104,7 +104,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             is_possible=namespace is not None,
             address=form(Right.CREATE_QUEUE, "queue", "add", namespace=namespace, name="default"),
         ),
-        Step(
+        ChecklistItem(
             _("Create credential"),
             _("The token that a worker connects with. Download it as a credentials file."),
             is_done=has_credential,
@@ -113,7 +113,7 @@ def _steps_of(operator: Operator) -> list[Step]:
                 Right.MANAGE_CREDENTIALS, "credential", "add", namespace=queue and queue.namespace_id, preset="worker"
             ),
         ),
-        Step(
+        ChecklistItem(
             _("Start a worker"),
             _("The program that takes tasks from the queue and runs them."),
             is_done=credentials.exclude(last_used_at=None).exists(),
@@ -121,7 +121,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             code=() if queue is None else (_worker_program(queue), _worker_command()),
             has_form=False,
         ),
-        Step(
+        ChecklistItem(
             _("Submit task"),
             _("The task waits in the queue until a worker with its handler runs it."),
             is_done=queue is not None and queue.unfinished > 0,

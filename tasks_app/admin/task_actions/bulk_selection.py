@@ -34,7 +34,7 @@ from tasks_app.admin.task_actions.delayed_selection import (
     delayed_summary,
     includes_delayed,
 )
-from tasks_app.admin.task_actions.outbox_selection import arrival_order, covers_outboxes, has_filters
+from tasks_app.admin.task_actions.outbox_selection import covers_outboxes, has_filters, standing_cancel_of
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
@@ -319,7 +319,9 @@ def _store_cancel_by_filter(
     first one. If no task remains, it stores only the standing cancel, and returns None instead of the operation's ID.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
-    namespaces, standing_cancel = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
+    namespaces, standing_cancel = standing_cancel_of(
+        request, before=selection.rendered_at_us, actor=actor, reason=reason
+    )
     follow_up_ids = caused_by_cancel(namespaces, standing_cancel.criteria, list(revisions))
     remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in follow_up_ids}
     are_all_follow_ups = bool(follow_up_ids) and not remaining

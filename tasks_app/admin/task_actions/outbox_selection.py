@@ -11,7 +11,7 @@ from django.http import HttpRequest
 from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS, parse_time
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.instants import US_PER_SECOND
 
 _NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}
@@ -38,7 +38,9 @@ def covers_outboxes(request: HttpRequest) -> bool:
     return _filters(request).keys() <= _ARRIVAL_FILTERS
 
 
-def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: str) -> tuple[list[str], Order]:
+def standing_cancel_of(
+    request: HttpRequest, *, before: int, actor: Actor, reason: str
+) -> tuple[list[str], StandingCancel]:
     """Returns the namespaces and the standing cancel for the task list's filters. Check `covers_outboxes` first.
 
     The cancel covers the tasks that were enqueued before the time `before`.
@@ -64,7 +66,7 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     namespaces = namespace_ids(request)
     if chosen_namespaces is not None:
         namespaces = [namespace_id for namespace_id in namespaces if namespace_id in chosen_namespaces]
-    return namespaces, Order(before if end is None else min(before, end), criteria, actor, reason)
+    return namespaces, StandingCancel(before if end is None else min(before, end), criteria, actor, reason)
 
 
 def _filters(request: HttpRequest) -> dict[str, list[str]]:

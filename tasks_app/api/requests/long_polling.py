@@ -21,7 +21,7 @@ def earlier_wait(request: HttpRequest) -> dict[str, Any]:
     return request.META.get(ENVIRON_WAIT) or {}
 
 
-def hold(request: HttpRequest, response: HttpResponse, wait_ms: int | None, **watched: Any) -> None:
+def delay_response(request: HttpRequest, response: HttpResponse, wait_ms: int | None, **watched: Any) -> None:
     """Asks the server to delay `response` until `watched` changes, or until `wait_ms` after the request arrived."""
     if wait_ms and request.META.get(ENVIRON_ENABLED) and not earlier_wait(request).get("final"):
         response[HEADER] = json.dumps({**watched, "wait_ms": wait_ms})

@@ -96,7 +96,7 @@ class Feed(_Events):
         response = self.respond(document)
         if not items:
             watched = {"namespace_id": self.principal.namespace_id, "complete_from": complete_from, **end._asdict()}
-            long_polling.hold(self.http, response, wait_ms, kind="events", **watched)
+            long_polling.delay_response(self.http, response, wait_ms, kind="events", **watched)
         return response
 
     def _start(self) -> Start:

@@ -311,7 +311,7 @@ class Task(Endpoint):
             seen_revision = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen_revision:
             watched = {"task_id": task_id, "revision": task.revision, "baseline": seen_revision}
-            long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
+            long_polling.delay_response(self.http, response, wait_ms, kind="task", **watched)
         return response
 
 

@@ -81,7 +81,7 @@ def recover(
 def resume() -> int:
     if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
         raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
-    paused_queues = list(held_queues())
+    paused_queues = list(queues_paused_by_recovery())
     # A database that still looks like a copy has not been recovered since its restore.
     if not paused_queues or CopyGuard().is_copy():
         raise FailedPrecondition(
@@ -93,7 +93,7 @@ def resume() -> int:
     return len(paused_queues)
 
 
-def held_queues() -> QuerySet[Queue]:
+def queues_paused_by_recovery() -> QuerySet[Queue]:
     return Queue.objects.filter(paused=True, pause_reason=PAUSE_REASON)
 
 
@@ -111,7 +111,9 @@ def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
     """Adds outbox entries to a finished recovery, for example those of an outbox that it did not read."""
     # IDs begin with their time, so the second condition means that no attempt has started since the recovery.
-    is_still_paused = held_queues().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
+    is_still_paused = (
+        queues_paused_by_recovery().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
+    )
     if not is_still_paused:
         raise FailedPrecondition(
             f"nothing was changed: the database was recovered at {format_rfc3339(period.token)}, and work has resumed. "

@@ -116,7 +116,9 @@ def waiting(request: HttpRequest) -> HttpResponse:
         {"revision": State.revision, "final": long_polling.earlier_wait(request).get("final", False)}
     )
     if State.revision <= known:
-        long_polling.hold(request, response, int(request.GET["wait_ms"]), kind="task", task_id="t", revision=known)
+        long_polling.delay_response(
+            request, response, int(request.GET["wait_ms"]), kind="task", task_id="t", revision=known
+        )
     return response
 
 

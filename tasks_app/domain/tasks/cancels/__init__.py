@@ -1,4 +1,1 @@
-"""The building blocks of every cancel. `controls/` and `workflows/trees.py` combine them into operations.
-
-A standing cancel is called an `Order` here.
-"""
+"""The building blocks of every cancel, which `controls` and `workflows` combine into operations."""

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, Self
 
-from tasks_app import ids
+from tasks_app import ids, models
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.models import ActorKind, StandingCancel
+from tasks_app.models import ActorKind
 
 TRANSIT_US_MAX: Final = US_PER_SECOND  # A sender's clock counts as right if it differs by no more than this.
 _CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
@@ -54,7 +54,7 @@ class Criteria(NamedTuple):
         return cls(**json.loads(text))
 
 
-class Order(NamedTuple):
+class StandingCancel(NamedTuple):
     enqueued_before: int
     criteria: Criteria
     actor: Actor
@@ -71,22 +71,22 @@ class Order(NamedTuple):
         return is_in_period and has_wanted_state and criteria.matches(task)
 
 
-def store(namespace_ids: Sequence[str], order: Order) -> None:
-    """Stores the order for each namespace. Storing it twice has no further effect.
+def store(namespace_ids: Sequence[str], cancel: StandingCancel) -> None:
+    """Stores the cancel for each namespace. Storing it twice has no further effect.
 
     The caller must have checked the actor's permission.
     """
 
     def run(tx: Tx) -> None:
-        StandingCancel.objects.bulk_create(
-            StandingCancel(
+        models.StandingCancel.objects.bulk_create(
+            models.StandingCancel(
                 cancel_id=ids.new_id(tx.now_us),
                 namespace_id=namespace_id,
-                enqueued_before=to_datetime(order.enqueued_before),
-                criteria=order.criteria.encode(),
-                actor_kind=order.actor.kind,
-                actor=order.actor.name,
-                reason=order.reason,
+                enqueued_before=to_datetime(cancel.enqueued_before),
+                criteria=cancel.criteria.encode(),
+                actor_kind=cancel.actor.kind,
+                actor=cancel.actor.name,
+                reason=cancel.reason,
             )
             for namespace_id in namespace_ids
         )

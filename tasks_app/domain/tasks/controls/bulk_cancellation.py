@@ -210,8 +210,8 @@ def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, 
         return
     if wanted.queue_id is not None:
         queues.get(principal, wanted.queue_id)
-    order = standing_cancels.Order(before, _criteria(principal, wanted), cancel.actor, cancel.reason)
-    standing_cancels.store([principal.namespace_id], order)
+    standing = standing_cancels.StandingCancel(before, _criteria(principal, wanted), cancel.actor, cancel.reason)
+    standing_cancels.store([principal.namespace_id], standing)
 
 
 def _criteria(principal: Principal, wanted: TaskFilter) -> standing_cancels.Criteria:

@@ -180,7 +180,7 @@ def is_behind(task: Task | TaskRow) -> bool:
     return available_at == NEVER_AT and not task.attempts and task.state not in FINAL_STATES
 
 
-def with_followers(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
+def with_successors(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks that are not the last of their sequence. Canceling one may let the next start."""
     task_ids = sorted(task.task_id for task in tasks if task.sequence_key is not None)
     if not task_ids:

@@ -11,7 +11,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.cancels import standing_cancels
 from tasks_app.domain.tasks.cancels.cancel_effects import keys_caused_by_cancel
-from tasks_app.domain.tasks.cancels.standing_cancels import Order
+from tasks_app.domain.tasks.cancels.standing_cancels import StandingCancel
 from tasks_app.domain.tasks.ordering import stopping
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.records import idempotency_locks, inquiry_rows
@@ -76,13 +76,13 @@ class Snapshot(NamedTuple):
     parents: Mapping[str, TaskRow]  # locked
     debounce_groups: DebounceGroups  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
-    cancels: Sequence[Order]
+    cancels: Sequence[StandingCancel]
     sequence_room: SequenceRoom
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
     return [
-        Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.held_back)
+        Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.earlier_refusal)
         for submission in map(old_placeholders.converted, submissions)
     ]
 
@@ -237,20 +237,20 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
     return replace(submission, restored_at=parent.restored_at)
 
 
-def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
+def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> StandingCancel | None:
     if submission.enqueued_at is None:
         return None
     if submission.request.delay_ms:  # A cancel of scheduled tasks covers it even if its delay has passed since.
         task = replace(task, state=TaskState.SCHEDULED)
     namespace_ids = [snapshot.principal.namespace_id]
     keys = {task.task_id: submission.key}
-    for order in snapshot.cancels:
-        if not order.covers(task, submission.enqueued_at):
+    for cancel in snapshot.cancels:
+        if not cancel.covers(task, submission.enqueued_at):
             continue
         # A task that exists only as a consequence of this cancel, such as a follow-up task, is not canceled by it.
-        is_caused_by_cancel = bool(keys_caused_by_cancel(namespace_ids, order.criteria, keys))
+        is_caused_by_cancel = bool(keys_caused_by_cancel(namespace_ids, cancel.criteria, keys))
         if not is_caused_by_cancel:
-            return order
+            return cancel
     return None
 
 
@@ -398,9 +398,11 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     current = principal_of(tx, rows["credential"])  # This also sets `tx.now_us`.
     records = {record.key: record for record in map(duplicates.Record._make, rows["records"])}
     queues = {queue.queue_id: queue for queue in map(QueueRow._make, rows["queues"])}
-    cancels: list[Order] = []
+    cancels: list[StandingCancel] = []
     if first_enqueued_at is not None and any(queue.has_standing_cancels for queue in queues.values()):
-        cancels = [Order.from_row(*row) for row in tx.rows(*standing_cancels.query(namespace_id, first_enqueued_at))]
+        cancels = [
+            StandingCancel.from_row(*row) for row in tx.rows(*standing_cancels.query(namespace_id, first_enqueued_at))
+        ]
     may_be_new = [
         submission
         for submission, validation_error in candidates

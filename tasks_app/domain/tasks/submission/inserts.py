@@ -23,7 +23,7 @@ from tasks_app.domain.tasks.records.rows import TaskRow, from_columns
 from tasks_app.domain.tasks.submission import duplicates, sequence_places
 from tasks_app.domain.tasks.submission.admission import Snapshot
 from tasks_app.domain.tasks.submission.immediate_claim import ImmediateClaim
-from tasks_app.domain.tasks.submission.registry import References, require_references
+from tasks_app.domain.tasks.submission.registry import Refs, require_refs
 from tasks_app.domain.tasks.submission.values import NewTask
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND
@@ -54,14 +54,14 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
     all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
     ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
     principal = snapshot.principal
-    references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
-    added = _add_tasks(ledger, snapshot, new_tasks, references)
+    refs = require_refs(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
+    added = _add_tasks(ledger, snapshot, new_tasks, refs)
     claimed: set[str] = set()
     if claim is None or any(map(_forbids_immediate_claim, new_tasks)):
         ledger.flush()
     else:
         claimed = claim.flush(ledger, added)
-    tx.after_commit(lambda: _notify(principal, new_tasks, references, claimed))
+    tx.after_commit(lambda: _notify(principal, new_tasks, refs, claimed))
     for submission, task, _ in new_tasks:
         if submission.after_insert is not None:
             submission.after_insert(tx, task)
@@ -73,15 +73,13 @@ def _forbids_immediate_claim(new: NewTask) -> bool:
     return new.submission.after_insert is not None or new.submission.ignores_quotas
 
 
-def _add_tasks(
-    ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], references: References
-) -> list[TaskRow]:
+def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], refs: Refs) -> list[TaskRow]:
     tx, principal = ledger.tx, snapshot.principal
     snapshot.debounce_groups.store(tx)
     # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
     # precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
-    rows = [_rows_of(tx, snapshot, new, references) for new in new_tasks]
+    rows = [_rows_of(tx, snapshot, new, refs) for new in new_tasks]
     related = _related_inserts(principal, rows, new_tasks)
     inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *related, *places])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
@@ -115,12 +113,12 @@ def _move_on_arrival(
     """
     snapshot.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
-        order = new.canceled_by
-        if order is not None:
+        cancel = new.canceled_by
+        if cancel is not None:
             row = inserted[new.task.task_id]
-            data = {"reason": order.reason} if order.reason else None
+            data = {"reason": cancel.reason} if cancel.reason else None
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
-            ledger.write_audit(order.actor, "task.cancel", row, revision=row.revision - 1, reason=order.reason)
+            ledger.write_audit(cancel.actor, "task.cancel", row, revision=row.revision - 1, reason=cancel.reason)
     for row in inserted.values():
         if row.state is TaskState.READY and restored.must_not_start(row):
             restored.make_unknown(ledger, row)
@@ -170,7 +168,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
     return statements
 
 
-def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References, claimed: set[str]) -> None:
+def _notify(principal: Principal, new_tasks: Sequence[NewTask], refs: Refs, claimed: set[str]) -> None:
     hints = []
     for new in new_tasks:
         if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
@@ -181,7 +179,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
             namespace_id=principal.namespace_id,
             queue_id=new.task.queue_id,
             task_id=new.task.task_id,
-            handler_ref=_handler_ref(new, references),
+            handler_ref=_handler_ref(new, refs),
             priority=new.task.priority,
             detail=TaskState.READY.value if is_claimed else "",
         )
@@ -190,10 +188,10 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
     announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
     for _, task, _ in new_tasks:
         # A replay that inherits steps overrides `handler_ref`. Statistics ignore that, and use the task's handler.
-        tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
+        tallies.count(EventType.ACCEPTED, task.queue_id, refs.handlers[task.handler, task.handler_version])
 
 
-def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) -> _Rows:
+def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> _Rows:
     principal = snapshot.principal
     submission, task, _ = new
     now = tx.now_us
@@ -216,7 +214,7 @@ def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) -
     return _Rows(
         key=submission.key,
         record=(namespace_id, *record),
-        task=_task_row(tx, snapshot, new, references),
+        task=_task_row(tx, snapshot, new, refs),
         event=event,
         audit_entry=audit.entry(
             tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, reason=reason, revision_after=1
@@ -224,19 +222,19 @@ def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) -
     )
 
 
-def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) -> dict[str, Any]:
+def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str, Any]:
     principal = snapshot.principal
     submission, task, _ = new
     retry = task.retry
     is_on_request = retry.mode == RetryMode.ON_REQUEST
-    resource_ref = _resource_ref(task, references)
+    resource_ref = _resource_ref(task, refs)
     waits_for_key = resource_ref is not None and task.state is TaskState.READY
     return {
         "task_id": task.task_id,
         "namespace_id": principal.namespace_id,
         "application_id": principal.application_id,
         "queue_id": task.queue_id,
-        "handler_ref": _handler_ref(new, references),
+        "handler_ref": _handler_ref(new, refs),
         "resource_ref": resource_ref,
         "payload_version": task.payload_version,
         "payload": task.payload,
@@ -293,9 +291,9 @@ def _tier(principal: Principal, task: TaskView) -> int:
     return 0 if principal.policy is Policy.AGED else -task.priority
 
 
-def _handler_ref(new: NewTask, references: References) -> int:
-    return new.submission.handler_ref or references.handlers[new.task.handler, new.task.handler_version]
+def _handler_ref(new: NewTask, refs: Refs) -> int:
+    return new.submission.handler_ref or refs.handlers[new.task.handler, new.task.handler_version]
 
 
-def _resource_ref(task: TaskView, references: References) -> int | None:
-    return None if task.resource_key is None else references.resource_keys[task.resource_key]
+def _resource_ref(task: TaskView, refs: Refs) -> int | None:
+    return None if task.resource_key is None else refs.resource_keys[task.resource_key]

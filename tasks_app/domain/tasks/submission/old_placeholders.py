@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.domain.tasks.submission.values import Submission
 from tasks_app.rules.submission_request import SubmitRequest
 
@@ -21,7 +21,9 @@ def converted(submission: Submission) -> Submission:
     if (submission.request.delay_ms, submission.request.expires_in_ms) != (_DELAY_MS, _EXPIRES_IN_MS):
         return submission
     request = structs.replace(submission.request, delay_ms=None, expires_in_ms=None)
-    return replace(submission, request=request, canceled_by=Order(0, Criteria(), submission.actor or SYSTEM, None))
+    return replace(
+        submission, request=request, canceled_by=StandingCancel(0, Criteria(), submission.actor or SYSTEM, None)
+    )
 
 
 def placeholder_of(call: SubmitRequest) -> SubmitRequest:

@@ -1,7 +1,6 @@
-"""Registers handlers and resource keys, which tasks refer to by integer.
+"""Registers handlers and resource keys, which tasks refer to by an integer, their *ref*.
 
-In this module, a *reference* is such an integer, and not a task's second ID. The rows of handlers and resource keys are
-created on first use, in a transaction of their own, never in the transaction that needs them.
+Their rows are created on first use in a transaction of their own, never in the one that needs them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,11 +14,11 @@ from tasks_app.domain.tasks.queries.reads import TaskView
 Handler = tuple[str, str]
 
 _CACHE_SIZE_MAX = 10_000
-# (namespace, name, version) -> reference. A handler's row never changes and is never deleted.
+# (namespace, name, version) -> ref. A handler's row never changes and is never deleted.
 _cache: dict[tuple[str, str, str], int] = {}
 
 
-class References(NamedTuple):
+class Refs(NamedTuple):
     handlers: Mapping[Handler, int]
     resource_keys: Mapping[str, int]
 
@@ -33,7 +32,7 @@ class Unregistered(Exception):
         self.resource_keys = resource_keys
 
 
-def require_references(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> References:
+def require_refs(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> Refs:
     handlers = {(task.handler, task.handler_version) for task in tasks}
     resource_keys = {task.resource_key for task in tasks if task.resource_key is not None}
     cached = cached_handler_refs(namespace_id, handlers)
@@ -41,7 +40,7 @@ def require_references(namespace_id: str, tasks: Sequence[TaskView], resource_re
     missing_keys = resource_keys - resource_refs.keys()
     if missing_handlers or missing_keys:
         raise Unregistered(sorted(missing_handlers), sorted(missing_keys))
-    return References(cached, resource_refs)
+    return Refs(cached, resource_refs)
 
 
 def register(namespace_id: str, handlers: Sequence[Handler], resource_keys: Sequence[str]) -> None:
@@ -58,7 +57,7 @@ def cached_handler_refs(namespace_id: str, handlers: Iterable[Handler]) -> dict[
 
 
 def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: bool = False) -> dict[Handler, int]:
-    """Returns the integer reference of each handler, and registers those that are new to the namespace.
+    """Returns the ref of each handler, and registers those that are new to the namespace.
 
     A handler has a second row, `with_steps`, for tasks that have recorded steps. Only some workers may claim those.
     """

@@ -82,8 +82,8 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
     """Whether accepting the submission could put it before a refused one that its sender will repeat."""
     key = submission.request.sequence_key
-    # A submission that is held back will be refused too, unless it is a duplicate, so it cannot pass anything.
-    if key is None or submission.held_back is not None:
+    # A submission with an earlier refusal will be refused too, unless it is a duplicate, so it cannot pass anything.
+    if key is None or submission.earlier_refusal is not None:
         return False
     return any(earlier.request.sequence_key == key for earlier in refused)
 
@@ -92,7 +92,7 @@ def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | N
     """Returns the items of a batch that have no result yet. `errors` has an error, or None, for each of the others.
 
     If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence must
-    not pass it, so they get the same kind of error in `held_back`.
+    not pass it, so they get the same kind of error in `earlier_refusal`.
     """
     reason = "an earlier item of its sequence was refused"
     refusals: dict[str | None, OrbitError] = {}
@@ -104,5 +104,5 @@ def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | N
     remaining = []
     for submission in batch[len(errors) :]:
         refusal = refusals.get(submission.request.sequence_key)
-        remaining.append(submission if refusal is None else replace(submission, held_back=refusal))
+        remaining.append(submission if refusal is None else replace(submission, earlier_refusal=refusal))
     return remaining

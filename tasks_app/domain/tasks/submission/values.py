@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.cancels.standing_cancels import Order
+from tasks_app.domain.tasks.cancels.standing_cancels import StandingCancel
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.errors import OrbitError
 from tasks_app.models import Operation
@@ -46,7 +46,7 @@ class Submission:
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
     position: Position | None = None  # in that outbox; it decides between debounced calls
-    canceled_by: Order | None = None  # for a tombstone: the cancel that was made while it was in the outbox
+    canceled_by: StandingCancel | None = None  # for a tombstone: the cancel that was made while it was in the outbox
     # With these hooks, a replay marks its original and a schedule records its run in the same transaction. They do not
     # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None
@@ -59,7 +59,7 @@ class Submission:
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
     uses_sequence_room: bool = False  # It fits its quota only if the tasks that wait behind its ancestors do not count.
     # Set in a batch if an earlier item of its sequence was refused. Unless it is a duplicate, it gets this error.
-    held_back: OrbitError | None = None
+    earlier_refusal: OrbitError | None = None
 
     @property
     def ignores_quotas(self) -> bool:
@@ -91,7 +91,7 @@ class Accepted:
 
     receipt: Receipt
     task: TaskView | None
-    canceled_by: Order | None = None  # the standing cancel, or the cancel of its parent's tree, that covers the task
+    canceled_by: StandingCancel | None = None  # a standing cancel, or that of its parent's tree
     has_joined: bool = False
     after_insert: Callable[[Tx, TaskView], None] | None = None  # replaces the submission's hook of that name
 
@@ -112,7 +112,7 @@ class Candidate(NamedTuple):
 class NewTask(NamedTuple):
     submission: Submission
     task: TaskView
-    canceled_by: Order | None = None
+    canceled_by: StandingCancel | None = None
 
     @property
     def has_expired(self) -> bool:

@@ -29,7 +29,7 @@ def defer_blockers(
     blockers if they have children, so that they end after their descendants.
     """
     parents = _parents_among(ledger.tx, [row for row in rows if row.task_id in with_descendants])
-    blocker_ids = sequences.with_followers(ledger.tx, rows) | parents.intersection(parents_last)
+    blocker_ids = sequences.with_successors(ledger.tx, rows) | parents.intersection(parents_last)
     for row in rows:
         has_resource_permit = row.state in LEASED and row.resource_ref is not None
         # A running parent must be stopped in the first pass, or it would go on submitting children.

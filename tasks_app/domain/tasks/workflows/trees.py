@@ -22,7 +22,7 @@ from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.tasks.cancels import merged_calls
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE, add_cancel, require_cancelable, was_requested
 from tasks_app.domain.tasks.cancels.merged_calls import Calls
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
 from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_visible, wrong_state
@@ -176,7 +176,7 @@ def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: 
     return done
 
 
-def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
+def cancel_of_late_child(parent: TaskRow | None) -> StandingCancel | None:
     """Returns the cancel that covers a new child of this locked task, if its tree was canceled."""
     if parent is None or parent.cancel_requested_at is None:
         return None
@@ -184,7 +184,7 @@ def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
     if _TREE_MARK not in request:
         return None
     # The cancel takes the form of a standing cancel, so that admission treats both alike. It needs no criteria.
-    return Order(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
+    return StandingCancel(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 
 class _Pass:

@@ -138,7 +138,9 @@ def test_a_call_that_was_canceled_in_an_outbox_neither_joins_nor_takes_the_key(t
     holder = unique(tenant)
     placeholder = unique(tenant, **PLACEHOLDER)
     f.cancel(tenant, placeholder)
-    standing_cancels.store([tenant.namespace_id], standing_cancels.Order(2, standing_cancels.Criteria(), SYSTEM, None))
+    standing_cancels.store(
+        [tenant.namespace_id], standing_cancels.StandingCancel(2, standing_cancels.Criteria(), SYSTEM, None)
+    )
     covered = submission.accept(tenant.principal, replace(f.submission_of(tenant, unique_key="k"), enqueued_at=1))
     assert f.state(covered.receipt.task_id) is TaskState.CANCELED
     assert unique(tenant) == holder

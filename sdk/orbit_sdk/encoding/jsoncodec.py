@@ -169,7 +169,7 @@ def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
 
 
 def encode_text(value: Any, *, level: int = 1) -> str:
-    """`level` is the value's depth, where 1 is the root."""
+    """Like `encode`, as a string that is sure to be valid UTF-8. `level` is the value's depth, where 1 is the root."""
     text = _ENCODER.encode(value) if _is_plain(value, level) else _write(value, level)
     if not text.isascii():
         _check_utf8(text)

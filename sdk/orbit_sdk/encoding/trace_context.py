@@ -11,7 +11,7 @@ _TRACEPARENT = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
 
 def current_traceparent() -> str | None:
-    """OpenTelemetry is used only if the program has imported it."""
+    # OpenTelemetry is used only if the program has imported it.
     if "opentelemetry.trace" not in sys.modules:
         return None
     from opentelemetry.trace import get_current_span
@@ -21,7 +21,10 @@ def current_traceparent() -> str | None:
 
 
 def trace_headers(of_items: Sequence[str | None]) -> dict[str, str]:
-    """As the standard asks, an item's invalid context is ignored. It keeps its position, as an empty string."""
+    """The headers for the current span and for a batch's items.
+
+    As the standard asks, an item's invalid context is ignored. It keeps its position, as an empty string.
+    """
     headers = {}
     if current := current_traceparent():
         headers["traceparent"] = current

@@ -217,7 +217,7 @@ if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that a
 
 
 def _build_object_reader(annotation: Any) -> Reader:
-    """A class may contain itself, so its reader is registered before those of its members are built."""
+    """Build a reader, and register it before those of its members, because a class may contain itself."""
     # These two are filled at the end of this function, before `read` is first called.
     readers: dict[str, Reader] = {}
     required: set[str] = set()

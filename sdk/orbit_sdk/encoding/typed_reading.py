@@ -92,7 +92,7 @@ def _enum_member(value: Any, kind: type[Enum]) -> Enum:
 
 
 def _key(key: str, annotation: Any, place: str) -> Any:
-    """JSON keys are strings, so one that does not fit is also tried as an integer."""
+    # JSON keys are strings, so one that does not fit is also tried as an integer.
     try:
         return from_json(key, annotation, place)
     except TypeMismatch:

@@ -20,7 +20,10 @@ def marked(value: Any) -> Any:
 
 
 def unmarked(value: Any) -> Any:
-    """Earlier releases sent plain Decimals, so repeating one of their calls under its key needs this form."""
+    """A copy of `value` with plain Decimals.
+
+    Earlier releases sent this form, so repeating one of their calls under its key needs it.
+    """
     return _with_decimals(value, Decimal, DEPTH_MAX)
 
 
@@ -83,7 +86,7 @@ def restored(value: Any, annotation: Any) -> Any:
 
 
 def _restored_union(value: Any, options: Sequence[Any]) -> Any:
-    """An option with the value's own type wins, because `list | tuple` does not say which of them was sent."""
+    # An option with the value's own type wins, because `list | tuple` does not say which of them was sent.
     options = [option for option in options if option is not NoneType]
     for option in options:
         if (typing.get_origin(option) or option) is type(value):

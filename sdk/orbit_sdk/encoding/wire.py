@@ -29,7 +29,10 @@ _GATEWAY_STATUSES = (502, 503, 504)
 
 @dataclass(frozen=True)
 class Request:
-    """`wait_seconds` is how long the server may delay its response. `token` replaces the transport's token."""
+    """One HTTP request below the base URL.
+
+    `wait_seconds` is how long the server may delay its response. `token` replaces the transport's token.
+    """
 
     method: str
     path: str

@@ -53,7 +53,10 @@ def is_in_durable_block(connection: Any) -> bool:
 
 
 def runs_commit_hooks(connection: Any) -> bool:
-    """A callback would not run under manual transaction management, or in a `TestCase`, which may count the hooks."""
+    """Return whether an `on_commit` callback that is registered now would be run.
+
+    It would not under manual transaction management, or in a `TestCase`, which may count the hooks.
+    """
     if not connection.in_atomic_block:
         return bool(connection.get_autocommit())
     if not connection.commit_on_exit:  # The outermost block was entered with autocommit off.

@@ -32,7 +32,7 @@ WORKER_NAMES = (
 
 
 def untested_version() -> str | None:
-    """Another Python's bytecode and frames may differ, although no name is missing."""
+    """Return a warning if this Python is untested: its bytecode and frames may differ, though no name is missing."""
     if sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST_TESTED:
         return None
     running, newest = (".".join(map(str, version)) for version in (sys.version_info[:2], NEWEST_TESTED))
@@ -62,7 +62,7 @@ def reopen_log_file(handler: logging.FileHandler) -> None:
 
 
 def run_fork_handlers() -> None:
-    """With these handlers, libraries like kombu drop inherited connections."""
+    """Run the after-fork handlers of `multiprocessing`, with which libraries like kombu drop inherited connections."""
     util._run_after_forkers()  # type: ignore[attr-defined]
 
 
@@ -82,7 +82,7 @@ def is_importing_main_module() -> bool:
 
 
 def add_finalizer(function: Callable[[], object]) -> None:
-    """Unlike an `atexit` handler, a finalizer runs in every kind of child."""
+    """Call `function` when the process exits. Unlike an `atexit` handler, a finalizer runs in every kind of child."""
     util.Finalize(None, function, exitpriority=0)
 
 
@@ -106,7 +106,7 @@ def run_atexit_handlers() -> None:
 
 
 def members_of[T](members: weakref.WeakSet[T]) -> list[T]:
-    """Iterating over the set itself fails if another thread changes it meanwhile."""
+    """Return the set's live members. Iterating over the set itself fails if another thread changes it meanwhile."""
     references = members.data.copy()  # type: ignore[attr-defined]
     return [member for reference in references if (member := reference()) is not None]
 

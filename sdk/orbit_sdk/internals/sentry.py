@@ -15,5 +15,5 @@ NAMES = (
 
 
 def configured_hook(options: Mapping[str, Any], name: str) -> Any:
-    """Sentry 2 keeps some hooks under `_experiments`."""
+    # Sentry 2 keeps some hooks under `_experiments`.
     return options.get(name) or (options.get("_experiments") or {}).get(name)

@@ -68,7 +68,10 @@ def entered(scope: Scope) -> Iterator[None]:
 
 @cache
 def _follow_into_thread_pools() -> None:
-    """Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook."""
+    """Patch `ThreadPoolExecutor.submit`, once, so that a function runs in the scope of the code that submitted it.
+
+    Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook.
+    """
     original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
     pickling_pool = concurrent.futures.InterpreterPoolExecutor  # It cannot pickle a wrapped function.
 

@@ -83,7 +83,7 @@ def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict
 
 
 def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
-    """The current time comes first, so that Orbit can correct a wrong clock."""
+    # The current time comes first, so that Orbit can correct a wrong clock.
     if all(item.enqueued_at is None for item in items):
         return {}
     now = datetime.now(UTC)

@@ -21,7 +21,7 @@ from orbit_sdk.shared.generated_keys import workflow_key
 
 
 class Workflow(NamedTuple):
-    """Its functions answer for the thread or coroutine that calls them."""
+    """The running workflow. Its functions answer for the thread or coroutine that calls them."""
 
     first_task_id: str  # the same in each replay that does not start over
     origin: str | None

@@ -55,7 +55,7 @@ class Bookmarks:
         return bookmark.place
 
     def refresh(self) -> None:
-        """An error drops all bookmarks, because an outdated one could hide rows."""
+        # An error drops all bookmarks, because an outdated one could hide rows.
         try:
             if time.monotonic() >= self._check_at:
                 self.check_snapshots()

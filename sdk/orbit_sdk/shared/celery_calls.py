@@ -81,7 +81,7 @@ def signatures_in(value: object) -> Iterator[dict[str, Any]]:
 
 
 def parts_of(value: object) -> Iterator[object]:
-    """A value that is sent as a pickle can contain itself."""
+    # A value that is sent as a pickle can contain itself.
     pending, seen = [value], set()
     while pending:
         part = pending.pop()

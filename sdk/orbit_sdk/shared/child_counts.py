@@ -9,7 +9,10 @@ Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]
 
 
 def with_continued_originals(select: Select, task_id: str, *, table_prefix: str = "") -> list[str]:
-    """Unless it starts over, a replay does not submit its original's children again, so they count as its own."""
+    """Return the task's ID, followed by those of the originals whose children count as its own.
+
+    Unless it starts over, a replay does not submit its original's children again.
+    """
     # A replay of 1.10.0 lacks `first_task_id`. It continues its original if it has inherited a step, with attempt 0.
     copied = f"SELECT 1 FROM {table_prefix}orbit_step s WHERE s.task_id = %s AND s.attempt = 0 AND s.state = 'DONE'"
     original = f"SELECT replayed_from FROM {table_prefix}orbit_task WHERE task_id = %s AND replayed_from IS NOT NULL"

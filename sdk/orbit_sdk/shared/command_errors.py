@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def database_errors_in_one_line(command_error: type[Exception], *failures: type[Exception]) -> Iterator[None]:
-    """Django's `command_error` has no traceback unless `--traceback` is given."""
+    """Turn `failures` into Django's `command_error`, which has no traceback unless `--traceback` is given."""
     try:
         yield
     except failures as error:

@@ -68,7 +68,7 @@ def count(lowest: int, highest: int) -> Meta:
 
 
 def form(pattern: str, reason: str) -> Meta:
-    """`pattern` must match the whole string."""
+    """The form of a string, as part of the structure. `pattern` must match the whole string."""
     published = {"pattern": f"^{pattern}$"}  # JSON Schema has no `\Z`, and Python's `$` allows a final line break.
     return Meta(pattern=rf"^{pattern}\Z", extra={"reason": reason}, extra_json_schema=published)
 
@@ -129,7 +129,7 @@ def printable(length_max: int) -> Meta:
 
 
 def printable_fault(text: str, *, length_max: int) -> str | None:
-    """The only allowed space is U+0020, because two names that differ in the width of a space would look the same."""
+    # The only allowed space is U+0020, because two names that differ in the width of a space would look the same.
     if not text:
         return "must not be empty"
     if len(text) > length_max:
@@ -172,7 +172,7 @@ def unwrapped(info: inspect.Type) -> tuple[inspect.Type, Mapping[str, Any], bool
 
 
 def value_faults(message: Message, path: str = "", **rules: Meta) -> list[Fault]:
-    """`rules` replace those of the named fields."""
+    """Return every rule that the values of the message at `path` break. `rules` replace those of the named fields."""
     faults: list[Fault] = []
     for name, key, check in _field_checks(type(message)):
         value = getattr(message, name)

@@ -35,7 +35,7 @@ class Connection(Protocol):
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """Each list has alternatives: two lists match if they have one member in common."""
+    """What identifies a database. Each list has alternatives: two lists match if they have one member in common."""
 
     places: list[str]
     servers: list[str]
@@ -67,7 +67,7 @@ class Fingerprint:
         return any(server in stored.servers for server in servers)
 
     def added_to(self, stored: Self) -> Self:
-        """Storing the result keeps a failover today and a key rotation next month from adding up to a copy."""
+        # Storing the result keeps a failover today and a key rotation next month from adding up to a copy.
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         merged = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
         # Containers can mount one SQLite file at different paths, and must not keep overwriting each other's places.
@@ -82,7 +82,10 @@ def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[b
 
 
 def _postgresql(connection: Connection, table: str) -> Fingerprint:
-    """The place is the table's object ID, which standbys and pg_upgrade keep, and loading a dump changes."""
+    """Read a PostgreSQL fingerprint, in which the place is the table's object ID.
+
+    Standbys and pg_upgrade keep that ID. Loading a dump assigns another, even in the same database.
+    """
     database_id, name, table_id, started_at, version, may_read_cluster, branch, instance = _row(
         connection,
         "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
@@ -104,7 +107,10 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
 
 
 def _mysql(connection: Connection, table: str) -> Fingerprint:
-    """Containers can have the same host name in each environment, but a clone's table was created later."""
+    """Read a MariaDB or MySQL fingerprint, in which the server includes the time of the table's creation.
+
+    Containers can have the same host name in each environment, but a clone's table was created later.
+    """
     name, *server, created_at = _row(
         connection,
         "SELECT DATABASE(), @@hostname, @@port, @@server_id, (SELECT UNIX_TIMESTAMP(create_time)"

@@ -38,7 +38,7 @@ def unrecorded_parts(
 
 
 def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
-    """A worker may have stored any value under a part's name."""
+    # A worker may have stored any value under a part's name.
     ids = part.get("ids") if isinstance(part, dict) else None
     is_packed = isinstance(ids, str) and len(ids) % 4 == 0 and re.fullmatch(r"[A-Za-z0-9+/]+={0,2}", ids)
     listed_ids = set(unpacked(str(ids))) if is_packed else set()

@@ -29,7 +29,7 @@ def new_outbox_key(label: str = "") -> str:
 
 
 def workflow_key(first_task_id: str, call: str) -> str:
-    """`call` is any text that tells the call from the workflow's others."""
+    """Return the key of one call of a workflow. `call` is any text that tells the call from the workflow's others."""
     return f"{_WORKFLOW}{first_task_id}:{hashlib.sha256(call.encode(errors='backslashreplace')).hexdigest()[:32]}"
 
 

@@ -63,7 +63,7 @@ class Login:
 
 @dataclass(frozen=True)
 class Request:
-    """`path` is percent-decoded and has no prefix."""
+    """A request as the server receives it. `path` is percent-decoded and has no prefix."""
 
     method: str
     path: str

@@ -64,7 +64,7 @@ def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any
 
 
 def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
-    """The database does not show which tables a transaction has used, so the list can include harmless ones."""
+    # The database does not show which tables a transaction has used, so the list can include harmless ones.
     cause = f"a transaction that has used the table {table}"
     try:
         with connection.cursor() as cursor:

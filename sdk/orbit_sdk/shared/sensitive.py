@@ -9,5 +9,5 @@ ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    """The pauses double, so that a short task is erased soon and a long wait costs little."""
+    # The pauses double, so that a short task is erased soon and a long wait costs little.
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)

@@ -70,7 +70,7 @@ def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]
 
 
 def handle_stop_signals(handler: _Handler) -> dict[int, _Handler]:
-    """An ignored signal stays ignored, so that Ctrl-C does not reach a shell script's `command &`."""
+    # An ignored signal stays ignored, so that Ctrl-C does not reach a shell script's `command &`.
     numbers = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     return {number: signal.signal(number, handler) for number in numbers}
 

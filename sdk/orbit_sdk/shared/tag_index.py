@@ -32,7 +32,7 @@ _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0))
 
 
 class Wanted(NamedTuple):
-    """Empty `states` or `handler_refs` mean any."""
+    """A search for the tasks with a tag in one namespace. Empty `states` or `handler_refs` mean any."""
 
     namespace: Query  # an SQL expression for the namespace's ID
     tag: str

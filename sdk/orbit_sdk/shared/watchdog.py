@@ -44,7 +44,7 @@ class Watchdog:
         self._is_running = False
 
     def watch(self, request: Request) -> None:
-        """A request without a time limit can be watched only on Linux."""
+        """Watch a request until `forget`. A request without a time limit can be watched only on Linux."""
         if request.descriptor is None or (request.seconds_max is None and sys.platform != "linux"):
             return
         request.due_at = time.monotonic() + (request.seconds_max or self._seconds)
@@ -86,7 +86,7 @@ def _cut_if_silent(request: Request) -> None:
 
 
 def _retransmissions(sock: socket.socket) -> int:
-    """TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock."""
+    # TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock.
     if sys.platform != "linux" or sock.family == socket.AF_UNIX:
         return 0
     # The third byte of `tcp_info` is `tcpi_retransmits`.

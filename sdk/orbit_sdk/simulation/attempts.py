@@ -99,7 +99,10 @@ class LocalAttempt:
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None, wait: str | None = None) -> Future[None]:
-        """For DONE, `result` is the step's result. For BEGUN, it declares the step's reconcile function."""
+        """Record a step's event as a server would.
+
+        For DONE, `result` is the step's result. For BEGUN, it declares the step's reconcile function.
+        """
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
         if event == "BEGUN":
             self.open_step = name
@@ -123,7 +126,7 @@ class LocalAttempt:
                 self._coroutine.get_loop().call_soon_threadsafe(self._coroutine.cancel)
 
     def _crash_if(self, is_due: bool) -> None:
-        """A dead worker records nothing more, so every later call raises too."""
+        """Raise Died if the crash is due or has happened before, because a dead worker records nothing more."""
         self.has_crashed |= is_due
         if self.has_crashed:
             raise Died("the test simulates a crash of the worker here")

@@ -53,7 +53,10 @@ class _Savepoints(list[str | None]):
         self._test_depth = len(self)  # The savepoints up to here are the test's, and later ones are the task's.
 
     def append(self, name: str | None) -> None:
-        """The task's outermost block always gets a savepoint, because in a worker it would be a transaction."""
+        """Add the savepoint of an atomic block that begins, and create one if the task's outermost block has none.
+
+        In a worker, that block would be a transaction, even with `savepoint=False` as in `bulk_create`.
+        """
         if name is None and len(self) == self._test_depth:
             self.forget_error()
             name = self._create()

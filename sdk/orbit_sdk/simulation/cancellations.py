@@ -17,7 +17,7 @@ _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """`matching` has the oldest task first."""
+    """Answer a bulk cancel. `matching` has the oldest task first."""
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
@@ -68,7 +68,7 @@ def _shared_tasks(
 
 
 def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
-    """A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it."""
+    # A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it.
     follow_up_ids = {
         receipt["task_id"]
         for (_operation, key), (_digest, receipt) in store.records.items()
@@ -78,10 +78,8 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Unlike a server, this defers no cancel, because no task starts while a relay has cancels to deliver.
-
-    The answer leaves out a task that does not exist, and a flow without a `scope`. The relay sends those alone.
-    """
+    # Unlike a server, this defers no cancel, because no task starts while a relay has cancels to deliver. The answer
+    # leaves out a task that does not exist, and a flow without a `scope`. The relay sends those alone.
     store.run_maintenance()
     items = []
     for request in requests:
@@ -117,7 +115,7 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 def _standing_cancel(
     store: Store, filters: Mapping[str, Any], end: datetime
 ) -> Callable[[TaskRow, str, datetime], bool]:
-    """Enqueue times come from the real clock, and `end` from the store's, so the store's offset is added."""
+    # Enqueue times come from the real clock, and `end` from the store's, so the store's offset is added.
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
     offset = store.clock_offset
 

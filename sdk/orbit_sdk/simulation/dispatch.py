@@ -38,7 +38,7 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
 
 
 def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
-    """Only a sequence, a snooze, a hold and a fairness key are reported."""
+    """The task's waiting reason, if that is its sequence, a snooze, a hold or its fairness key."""
     queue = store.queues[task.queue_id]
     if task.is_behind_head:
         head = heads(store.tasks)[task.sequence_key]

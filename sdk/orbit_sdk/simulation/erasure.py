@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 
 def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], now: datetime) -> None:
-    """`followed_ids` are the tasks that wait for their follow-up tasks."""
+    """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more.
+
+    `followed_ids` are the tasks that wait for their follow-up tasks.
+    """
     for task in tasks.values():
         has_secrets = task.sensitive and task.erased_at is None
         if has_secrets and task.task_id not in followed_ids and not _needs_payload(tasks, task, now):
@@ -32,7 +35,7 @@ def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
 
 
 def _erase(task: TaskRow, now: datetime) -> None:
-    """The messages of progress and errors go too, because they may quote the payload."""
+    """Remove the payload, the steps' results, and the messages of progress and errors, which may quote the payload."""
     task.document, task.erased_at = {**task.document, "payload": None}, now
     task.steps, task.step_reconcile = dict.fromkeys(task.steps), None
     task.progress = task.progress and {"percent": task.progress["percent"]}

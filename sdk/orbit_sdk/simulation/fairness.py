@@ -52,7 +52,7 @@ class QueueKeys:
         self._virtual_time = Fraction(0)
 
     def change(self, key: str, settings: KeySettings, defaults: KeySettings, *, now: datetime) -> None:
-        """A key that has used part of its start rate keeps what is left."""
+        # A key that has used part of its start rate keeps what is left.
         bucket = self._buckets.pop(key, None)
         rate = self.effective(key, defaults).start_rate
         if bucket is not None and rate is not None:
@@ -92,7 +92,10 @@ class QueueKeys:
         return None
 
     def sync_ready_keys(self, ready: Collection[Key]) -> None:
-        """Idle keys lose their passes. A key whose weight was raised gets a new pass if that is lower."""
+        """Assign a pass to each new key that has ready tasks, and drop the passes of idle keys.
+
+        The tasks without a key always have a pass. A key whose weight was raised gets a new pass if that is lower.
+        """
         self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
         for key in ready:
             next_pass = self._virtual_time + self._stride(key)

@@ -51,7 +51,7 @@ class LocalInquiries:
         return any(task.state is not TaskState.UNKNOWN for task in unknown)
 
     def _ask(self, task: TaskRow, handler: Handler) -> None:
-        """The work may take `after_ms` to show, so an earlier NOT_DONE proves nothing."""
+        # The work may take `after_ms` to show, so an earlier NOT_DONE proves nothing.
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
             kind, after_ms, call = "STEP", declared["after_ms"], declared["call"]

@@ -26,7 +26,7 @@ def new_task(
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
-    """`replaced` is the waiting task of the same debounce group."""
+    """Return the row for a submission. `replaced` is the waiting task of the same debounce group."""
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
     # A task that replaces one that was already due keeps the group's place in the queue.
@@ -92,7 +92,7 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    """A replay keeps any attempts that an operator's RETRY has added."""
+    # A replay keeps any attempts that an operator's RETRY has added.
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:

@@ -154,7 +154,7 @@ class SimulatedOrbit(PollingClient):
         return ran
 
     def _new_publisher(self) -> ChildPublisher:
-        """Django's immediate backend overrides this and `_finish`."""
+        # Django's immediate backend overrides this method and `_finish`.
         return ChildPublisher(self.credentials, client=self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
@@ -397,7 +397,7 @@ class _MemoryTransport:
         return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
     def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
-        """If a limit refuses an item of a sequence, its later items are refused too, or they would overtake it."""
+        # If a limit refuses an item of a sequence, its later items are refused too, or they would overtake it.
         times = enqueue_times(headers)
         from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")  # indexes of items
         results: list[Json] = []
@@ -425,7 +425,10 @@ class _MemoryTransport:
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
-        """The newest task comes first, except with the filter `in_sequence`. Empty `states` match any state."""
+        """Return the matching tasks as the API shows them.
+
+        The newest task comes first, except with the filter `in_sequence`. Empty `states` match any state.
+        """
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
             check_name(query.get(name, "-"), name)
@@ -508,7 +511,7 @@ def _page(items: list[Json], query: Mapping[str, str]) -> Json:
 
 
 def _page_of_events(events: list[Json], query: Mapping[str, str]) -> Json:
-    """Cursors are numbers with leading zeros, and are compared as text."""
+    # Cursors are numbers with leading zeros, and are compared as text.
     # `after=-N` asks for the last N events. As text it sorts before every cursor, so all are returned.
     after = query.get("after", "")
     if after == "now":
@@ -518,7 +521,7 @@ def _page_of_events(events: list[Json], query: Mapping[str, str]) -> Json:
 
 
 def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
-    """The cursor is a key, because a caller's changes can remove keys from earlier pages."""
+    # The cursor is a key, because a caller's changes can remove keys from earlier pages.
     if "key" in query:
         check_name(query["key"], "key")
         keys = [key_json for key_json in keys if key_json["key"] == query["key"]]

@@ -12,7 +12,7 @@ from orbit_sdk.states import TaskState
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
-    """Fields that a task's row lacks are taken from its submission."""
+    # Fields that a task's row lacks are taken from its submission.
     submitted = getattr(row, "document", {})
     names = [model_field.name for model_field in fields(model)]  # type: ignore[arg-type]
     members = {name: getattr(row, name, submitted.get(name)) for name in names}
@@ -45,7 +45,7 @@ class QueueRow:
     held_until: datetime | None = None
 
     def hold(self, scope: str, key: str | None, until: datetime) -> None:
-        """A longer hold is not shortened."""
+        # A longer hold is not shortened.
         if scope == "queue":
             self.held_until = max(until, self.held_until or until)
         elif key is not None:

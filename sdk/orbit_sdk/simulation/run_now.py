@@ -52,5 +52,5 @@ def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) ->
 
 
 def _is_retrying(task: TaskRow) -> bool:
-    """A snooze counts as a retry. So does a wait with an error, as for the retries of Celery and of a step."""
+    # A snooze counts as a retry. So does a wait with an error, as for the retries of Celery and of a step.
     return task.wait is None or task.is_snoozed or "error" in task.history[-1]

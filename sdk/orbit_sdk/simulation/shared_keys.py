@@ -11,9 +11,10 @@ _WAITING = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
-    """`may_borrow` is for the replay of a task that halts its sequence, and ignores the tasks that wait behind it.
+    """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
 
-    If one of those made the replay a duplicate, neither would ever run.
+    `may_borrow` is for the replay of a task that halts its sequence, and ignores the tasks that wait behind it. If one
+    of those made the replay a duplicate, neither would ever run.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]

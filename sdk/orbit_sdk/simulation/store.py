@@ -103,7 +103,7 @@ class Store:
         return sum(skipped, max(datetime.now(UTC) - real_time, timedelta(0)))
 
     def add_queue(self, name: str, **settings: Any) -> QueueRow:
-        """A deleted queue is created again with its old id."""
+        # A deleted queue is created again with its old id.
         for queue in self.queues.values():
             if queue.name == name and queue.deleted_at is not None:
                 again = QueueRow(queue.queue_id, name, queue.created_at, self.now(), queue.revision + 1, **settings)
@@ -258,7 +258,7 @@ class Store:
         return shared_keys.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
-        """Only the parent's running attempt or an inquiry may submit children."""
+        # Only the parent's running attempt or an inquiry may submit children.
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
@@ -362,7 +362,7 @@ class Store:
             self._fail(task, report)
 
     def _suspend(self, task: TaskRow, report: Report) -> None:
-        """A wait does not count against the task's attempts."""
+        # A wait does not count against the task's attempts.
         now = self.now()
         wait = decode(report.wait or "{}")
         until = parse_instant(wait["until"]) if "until" in wait else _NEVER
@@ -414,7 +414,7 @@ class Store:
             self.move(task, TaskState.FAILED)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
-        """A signal is recorded as one of the task's steps."""
+        # A signal is recorded as one of the task's steps.
         task = self.with_replays(task_id)[-1]
         step = f"signal:{name}"
         digest = canonical([task_id, name, payload])
@@ -494,7 +494,7 @@ class Store:
             self.move(task, TaskState.CANCELED)
 
     def reconcile(self, task_id: str, document: dict[str, Any], *, is_automatic: bool = False) -> TaskRow:
-        """The decision is an operator's, or with `is_automatic` a worker's."""
+        """Apply a decision about an UNKNOWN task. The decision is an operator's, or with `is_automatic` a worker's."""
         task = self.task(task_id)
         if task.state is not TaskState.UNKNOWN:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
@@ -515,7 +515,7 @@ class Store:
         return task
 
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
-        """An operator's decision overrides the deadline, but not a cancel."""
+        # An operator's decision overrides the deadline, but not a cancel.
         now = self.now()
         had_open_step = task.open_step is not None
         task.open_step = task.error = None

@@ -38,7 +38,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """`document` may have numbers as `Literal` text."""
+    """Check a request, and return it with its defaults filled in. `document` may have numbers as `Literal` text."""
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
         request = decode(encode(declared).decode(), TaskRequest)
@@ -66,7 +66,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
 
 
 def check_name(text: object, field: str) -> None:
-    """Callers pass the valid name "-" for an optional member that is missing."""
+    """Raise Refused for an invalid name. Callers pass the valid name "-" for an optional member that is missing."""
     try:
         checked_name(text, field)
     except ConfigError as error:

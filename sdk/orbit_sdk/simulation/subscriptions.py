@@ -27,7 +27,7 @@ class PollingClient(OrbitClient):
 
 
 class AsyncPollingClient(AsyncOrbitClient):
-    """This polls through the blocking client `orbit`, which does no I/O."""
+    """The async form of `PollingClient`. This polls through the blocking client `orbit`, which does no I/O."""
 
     orbit: OrbitClient
 
@@ -51,7 +51,10 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 
 
 def _new_frames(orbit: OrbitClient, subscription: Subscription, depths: dict[str, object]) -> Iterator[bytes]:
-    """`depths` has the backlog that was last yielded for each queue, and is updated here."""
+    """Yield the next events, the backlog of each queue that has changed, and a heartbeat with the next cursor.
+
+    `depths` has the backlog that was last yielded for each queue, and is updated here.
+    """
     page = orbit.events(after=subscription.cursor)
     if subscription.events:
         for event in page.items:

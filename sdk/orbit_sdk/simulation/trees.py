@@ -13,7 +13,7 @@ from orbit_sdk.states import ENDS, TaskState
 
 
 def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
-    """A child that was replayed counts as its latest replay."""
+    # A child that was replayed counts as its latest replay.
     children = _inherited(store, task) + _children_and_replays(store, task)
     return by_outcome(Counter(child.state.value for child in children if not child.replayed_as))
 
@@ -43,7 +43,7 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
 
 
 def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
-    """With `is_tree`, the cancel extends to the children that the task has yet to submit."""
+    """Cancel an unfinished task. With `is_tree`, the cancel extends to the children that the task has yet to submit."""
     if is_tree and task.task_id not in store.canceled_trees:
         store.canceled_trees.add(task.task_id)
         task.cancel_requested = False  # An earlier request is recorded again, as it now covers more.
@@ -68,9 +68,10 @@ def _was_reached(store: Store, root: TaskRow) -> bool:
 
 
 def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequence[str] = ()) -> int:
-    """With `is_tree`, descendants include the replays of children, and the children that `root` has inherited.
+    """Cancel the unfinished descendants, and return their number.
 
-    A child that undoes its parent's work is left out, and so is a debounced task that another call wants.
+    With `is_tree`, descendants include the replays of children, and the children that `root` has inherited. A child
+    that undoes its parent's work is left out, and so is a debounced task that another call wants.
     """
     children_of = partial(_children_and_replays, store) if is_tree else store.children
     left = children_of(root) + (_inherited(store, root) if is_tree else [])
@@ -93,7 +94,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequ
 
 
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
-    """A replay inherits its originals' children if it has kept their steps."""
+    # A replay inherits its originals' children if it has kept their steps.
     found: list[TaskRow] = []
     while task.replayed_from and task.first_task_id:
         task = store.tasks[task.replayed_from]

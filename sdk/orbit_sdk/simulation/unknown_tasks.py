@@ -21,7 +21,7 @@ class UnknownTasks:
         self._store = store
 
     def page(self, query: Mapping[str, str]) -> Json:
-        """The cursor is a task's ID, because the caller may resolve earlier pages."""
+        # The cursor is a task's ID, because the caller may resolve earlier pages.
         self._store.run_maintenance()
         tasks = list(self._store.tasks.values())
         if "cursor" in query:
@@ -39,7 +39,7 @@ class UnknownTasks:
         }
 
     def reconcile(self, document: Json) -> Json:
-        """Unlike a server, this has time for all tasks, so none is `remaining`."""
+        # Unlike a server, this has time for all tasks, so none is `remaining`.
         if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
@@ -68,7 +68,7 @@ class UnknownTasks:
 
 
 def _document(task: TaskRow) -> Json:
-    """There is only one worker, so all lost attempts are one incident."""
+    # There is only one worker, so all lost attempts are one incident.
     attempt, handler = task.history[-1], task.document["handler"]
     # If the task itself has reported UNKNOWN, each handler is a separate incident.
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)

@@ -22,7 +22,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class CallTypes:
-    """With `decimals_are_json`, a Decimal needs no annotation."""
+    """Converts one task's arguments and results. With `decimals_are_json`, a Decimal needs no annotation."""
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
         self._function = function
@@ -121,7 +121,10 @@ class CallTypes:
 
 
 def _positional_names(function: Callable[..., Any], declared: Iterable[Parameter], *, takes_context: bool) -> list[str]:
-    """If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`."""
+    """Return the names of the parameters that receive a caller's positional arguments, in order.
+
+    If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`.
+    """
     positional_kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
     names = [parameter.name for parameter in declared if parameter.kind in positional_kinds]
     if takes_context:

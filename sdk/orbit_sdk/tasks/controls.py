@@ -163,7 +163,7 @@ def warn_of_refused(task_ids: Sequence[str]) -> None:
 
 
 def signal_key(task_id: str, name: str) -> str:
-    """A task accepts each name once, so every sender can derive the same idempotency key."""
+    # A task accepts each name once, so every sender can derive the same idempotency key.
     return f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
 
 

@@ -65,8 +65,7 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
 
 
 def _is_in_worker() -> bool:
-    """An in-memory Orbit may advance its clock to the end of each wait, which would make a busy loop."""
-    # Only an in-memory Orbit borrows the test's connections.
+    # Only an in-memory Orbit borrows the test's connections. It may skip each wait, which would make a busy loop.
     return borrowed_blocks(MAIN_ALIAS) is None
 
 

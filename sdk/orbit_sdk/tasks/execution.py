@@ -76,10 +76,11 @@ def attempt(
 
 
 def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
-    """Of the waits, middleware sees only the snooze of a task without steps.
+    """Whether the exception passes through the middleware.
 
-    A snooze says that the attempt has had no effect, so a middleware's transaction must roll back. But a task with
-    steps must keep the writes of its recorded steps, which will not run again.
+    Of the waits, middleware sees only the snooze of a task without steps. A snooze says that the attempt has had no
+    effect, so a middleware's transaction must roll back. But a task with steps must keep the writes of its recorded
+    steps, which will not run again.
     """
     if not is_suspension(error):
         return True
@@ -270,7 +271,10 @@ def _awaited(answer: object, ctx: Context) -> object:
 
 @dataclass(frozen=True)
 class _ProcessHandler:
-    """A decorated function cannot be pickled by name, so a child process gets only `load`, and calls that."""
+    """The handler of a task with `process=True`, which the worker pickles to send it to a child process.
+
+    A decorated function cannot be pickled by name, so a child process gets only `load`, and calls that.
+    """
 
     function: HandlerFunction
     load: Callable[[], HandlerFunction]

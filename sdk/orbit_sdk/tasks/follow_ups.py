@@ -57,7 +57,10 @@ def signature_warning(
 
 
 def _failure_details(original: inspect.Signature, follower: inspect.Signature) -> list[str]:
-    """A parameter that both functions have keeps its argument."""
+    """Return the names of the details that `follower` takes.
+
+    A parameter that both functions have keeps its argument.
+    """
     return [name for name in _FAILURE_DETAILS if name in follower.parameters and name not in original.parameters]
 
 

@@ -16,7 +16,7 @@ Arguments = tuple[Sequence[object], Mapping[str, object]]
 
 
 class KeyedCall(NamedTuple):
-    """`ignored` names the keyword arguments that are no part of the call's keys."""
+    """A call of a task. `ignored` names the keyword arguments that are no part of the call's keys."""
 
     parameters: Parameters
     args: Sequence[object]

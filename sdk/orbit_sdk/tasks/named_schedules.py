@@ -71,7 +71,10 @@ class Schedulable:
 def named_plan(
     schedule: Schedule, submission: SubmitTask, options: TaskOptions, task_names: Sequence[str], timezone: str
 ) -> TaskPlan:
-    """`task_names` has the task's current name, and then its aliases. `timezone` is the default."""
+    """Build the plan of one of a task's named schedules.
+
+    `task_names` has the task's current name, and then its aliases. `timezone` is the default.
+    """
     options.check_for_schedule(schedule)
     if submission.available_at is not None:
         raise ConfigError("a schedule cannot have run_after, because it sets the start time itself")
@@ -108,7 +111,10 @@ class ScheduleChange(NamedTuple):
 def schedule_change(
     task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None, overridden: Collection[str] = ()
 ) -> ScheduleChange:
-    """A `plan` of None deletes the schedule. `overridden` names the options that the call has set itself."""
+    """The change that stores `plan` as the schedule `name`, or deletes it for None.
+
+    `overridden` names the options that the call has set itself.
+    """
     if any(declared.name == name for declared in options.named_schedules):
         raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)

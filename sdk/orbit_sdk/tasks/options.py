@@ -146,7 +146,7 @@ class TaskOptions:
 
     @property
     def retry_policy(self) -> RetryPolicy | None:
-        """`steps` and `atomic` imply retries, because such a task must be safe to repeat."""
+        # `steps` and `atomic` imply retries, because such a task must be safe to repeat.
         if self.retry:
             return self.retry
         return RetryPolicy.safe() if self.steps or self.atomic else None
@@ -206,7 +206,7 @@ class TaskOptions:
             self.load_reconcile(function, takes_context=takes_context)
 
     def _refuse_unreachable_reconcile(self) -> None:
-        """A safe task is retried after a crash, so its reconcile function would never be called."""
+        """Refuse a reconcile function that would never be called, because a safe task is retried after a crash."""
         if self.reconcile is None:
             return
         policy = self.retry_policy
@@ -286,7 +286,10 @@ class TaskOptions:
         return self.unique or None
 
     def _hashed_if_sensitive(self, key: str) -> str:
-        """Only debounce keys and unique keys are hashed. Other tasks and operators must be able to name the others."""
+        """Hash a key that was derived from a sensitive task's arguments.
+
+        Only debounce keys and unique keys are hashed. Other tasks and operators must be able to name the others.
+        """
         return f"key:{reference_of(key)}" if self.sensitive else key
 
     def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> KeyedCall:
@@ -315,7 +318,7 @@ class TaskOptions:
         return (submission.delay_ms or 0) * _MILLISECOND
 
     def _check_expiry(self, wait: timedelta) -> None:
-        """Orbit would refuse a task that expires before its start, but an outbox's caller would not get that error."""
+        # Orbit would refuse a task that expires before its start, but an outbox's caller would not get that error.
         if self.expires_in is not None and self.expires_in <= wait:
             raise ConfigError(
                 f"expires_in ({self.expires_in.total_seconds():g} seconds) includes the wait for the task's start "

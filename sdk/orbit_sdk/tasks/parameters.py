@@ -61,7 +61,10 @@ class Parameters:
             signature.bind(*[None] * leading, *args, **dict.fromkeys(sorted(passed)))
 
     def by_name(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
-        """Arguments that fit no parameter are kept under the names of `*args` and `**kwargs`."""
+        """Return the arguments by the name of their parameter.
+
+        Arguments that fit no parameter are kept under the names of `*args` and `**kwargs`.
+        """
         named = dict(zip(self.positional, args, strict=False))
         others = {name: value for name, value in kwargs.items() if name in named or name not in self.keywords}
         named |= {name: value for name, value in kwargs.items() if name not in others}
@@ -79,7 +82,10 @@ class Parameters:
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
     def behind_middleware(self) -> Parameters:
-        """Middleware may insert arguments, so an optional position is only presumed if a later default differs."""
+        """Return these parameters for a task that has middleware.
+
+        Middleware may insert arguments, so an optional position is only presumed if a later default differs.
+        """
         optional = [name for name in self.positional if name in self.defaults]
         presumed = set()
         ambiguous = set()  # Their default could also be a value for a later parameter.

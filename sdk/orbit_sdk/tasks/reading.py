@@ -25,7 +25,7 @@ class TaskReader:
         self.client = client
 
     def task(self, task_id: str) -> Task:
-        """A subclass may leave out `waiting`, the reason why the task has not started."""
+        """The task with its progress. A subclass may leave out `waiting`, the reason why the task has not started."""
         return self.client.get_task(task_id)
 
     def task_with_wait_reason(self, task_id: str) -> Task:
@@ -59,7 +59,7 @@ class TaskReader:
         )
 
     def _matching(self, search: TagSearch) -> Iterator[FoundTask]:
-        """A request can filter by only one handler, so lists are merged, newest first."""
+        # A request can filter by only one handler, so lists are merged, newest first.
         ids_by_handler = [self._matching_ids(search, handler) for handler in search.handlers]
         task_ids = heapq.merge(*ids_by_handler, reverse=True) if ids_by_handler else self._matching_ids(search, None)
         for task_id in task_ids:
@@ -70,7 +70,7 @@ class TaskReader:
                     yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
 
     def _matching_ids(self, search: TagSearch, handler: str | None) -> Iterator[str]:
-        """The API filters only by time, so to stop before a task this asks for slightly more and compares the IDs."""
+        # The API filters only by time, so to stop before a task this asks for slightly more and compares the IDs.
         before = search.before
         until = before.created_at + _ID_LEAD if isinstance(before, Task) else before
         tasks = self.client.list_tasks(tag=search.tag, handler=handler, states=search.states, created_to=until)

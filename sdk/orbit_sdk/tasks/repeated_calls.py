@@ -20,7 +20,10 @@ _MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "seq
 
 
 class Definition(NamedTuple):
-    """`overridden` names the options that the call has set itself. `other_forms` takes a key and a submission."""
+    """What is needed to tell a change of a task's definition from a different call.
+
+    `overridden` names the options that the call has set itself. `other_forms` takes a key and a submission.
+    """
 
     aliases: Sequence[str] = ()
     overridden: Collection[str] = ()

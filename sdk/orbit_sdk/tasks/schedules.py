@@ -65,7 +65,7 @@ class TaskPlan:
 
 @contextmanager
 def task_name_in_errors(name: str) -> Iterator[None]:
-    """One invalid option keeps all schedules from being synced, so the error must name its task."""
+    # One invalid option keeps all schedules from being synced, so the error must name its task.
     try:
         yield
     except ConfigError as error:
@@ -143,7 +143,7 @@ class ScheduleSync:
             return self._send_with_tasks(send)
 
     def _send_with_tasks(self, send: Callable[..., PlanSync]) -> PlanSync:
-        """A list of tasks that is invalid or too large must not stop the sync."""
+        # A list of tasks that is invalid or too large must not stop the sync.
         if not self._tasks:
             return send()
         outdated, self._outdated = self._outdated, ()
@@ -158,7 +158,10 @@ class ScheduleSync:
             return result
 
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
-        """The credentials file may have a deleted queue's ID. Looking it up by name may create the queue again."""
+        """If the error is due to a deleted queue, look up the schedules' queues again.
+
+        The credentials file may have a deleted queue's ID. Looking it up by name may create the queue again.
+        """
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
@@ -196,7 +199,10 @@ class ScheduleSync:
 
 
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
-    """The versions of a task share one document. If their queues differ, its schedules do not move."""
+    """Return the tasks as the request lists them, one for each name.
+
+    The versions of a task share one document. If their queues differ, its schedules do not move.
+    """
     documents: dict[str, dict[str, Any]] = {}
     for task in tasks:
         document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})

@@ -11,7 +11,7 @@ CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskStat
 
 
 class TagSearch(NamedTuple):
-    """An empty `handlers` or `states` does not restrict the search."""
+    """The filters of a search. An empty `handlers` or `states` does not restrict the search."""
 
     tag: str
     limit: int

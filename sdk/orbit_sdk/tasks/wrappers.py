@@ -46,7 +46,10 @@ class Forwarding:
 
 
 def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
-    """Without `functools.wraps`, the target is the one variable of the closure that gets plain calls, if any."""
+    """Return how `wrapper` calls the function that it wraps, or None if it wraps none.
+
+    Without `functools.wraps`, the target is the one variable of the closure that gets plain calls, if any.
+    """
     wrapped = getattr(wrapper, "__wrapped__", None)
     closure = _closure_of(wrapper)
     if not closure or not isinstance(wrapper, FunctionType):

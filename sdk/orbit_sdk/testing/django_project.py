@@ -51,7 +51,7 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 
 def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """An erased payload has no arguments."""
+    # An erased payload has no arguments.
     # The in-memory Orbit stores numbers as text.
     call = read_payload(decode(encode(payload)))
     if call is None:
@@ -69,7 +69,10 @@ def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FollowUps:
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
-    """The caller will run the relays, so this clears the note that the outbox has unsent entries."""
+    """Return a relay for each alias.
+
+    The caller will run the relays, so this clears the note that the outbox has unsent entries.
+    """
     in_memory.with_outbox_entries.discard(orbit)
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]  # None is the main alias.
 

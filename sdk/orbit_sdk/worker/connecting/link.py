@@ -34,7 +34,7 @@ _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, goi
 
 
 class Link:
-    """Belongs to the event loop in which it is created."""
+    """Connects and reconnects during one run of a worker. It belongs to the event loop that creates it."""
 
     def __init__(
         self,

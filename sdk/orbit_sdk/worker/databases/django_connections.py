@@ -82,7 +82,7 @@ def borrowed_blocks(alias: str) -> int | None:
 
 
 def has_own_transaction() -> bool:
-    """A transaction that the task has borrowed from a test does not count."""
+    # A transaction that the task has borrowed from a test does not count.
     connections = _connections()
     if connections is None:
         return False
@@ -108,7 +108,7 @@ def _leave_atomic_blocks(connection: Any, depth: int) -> None:
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    """A BEGIN in plain SQL counts too, if the driver reports it."""
+    # A BEGIN in plain SQL counts too, if the driver reports it.
     driver = connection.connection
     if driver is None:
         return False
@@ -163,8 +163,9 @@ class DatabaseThreads:
 
     @asynccontextmanager
     async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
-        """The block ends only when its thread is idle, because a cancelled coroutine's last call may still be
-        running.
+        """Run the block's `sync_to_async` calls in a thread of their own.
+
+        The block ends only when its thread is idle, because a cancelled coroutine's last call may still be running.
         """
         if _connections() is None:
             yield None

@@ -69,7 +69,7 @@ def guard_new_connections(connections: Any) -> None:
 
 
 def guard_of(connection: Any) -> Guard | None:
-    """The first call installs the guard. SQLite and the server's own backends need none."""
+    """Return the connection's guard, which the first call installs. SQLite and the server's own backends need none."""
     if connection.vendor not in drivers.VENDORS:
         return None
     if hasattr(connection, "is_lost"):  # Only the backends of Orbit's server have this.
@@ -173,7 +173,7 @@ class Guard:
         self._install()
 
     def _install(self) -> None:
-        """Each replacement gets the replaced method as its first argument."""
+        # Each replacement gets the replaced method as its first argument.
         connection = self._connection
         connection.wrap_database_errors = self
         # `_note_use` gets None instead, unless other code has already replaced the method on this very object.
@@ -231,8 +231,7 @@ class Guard:
         self._wrap_database_errors.__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[..., object]) -> Callable[..., object]:
-        """Django also uses `wrap_database_errors` as a decorator."""
-
+        # Django also uses `wrap_database_errors` as a decorator.
         def call(*args: object, **kwargs: object) -> object:
             with self:
                 return function(*args, **kwargs)
@@ -300,7 +299,10 @@ class Guard:
             time.sleep(RECONNECT_SECONDS)
 
     def _mark_failed_connect(self, error: Exception, waits_until: float) -> None:
-        """A wait in vain proves an outage, except in a pool whose sessions are in use, which may just be exhausted."""
+        """Mark the error of a failed connect with a `Failure`. One after waiting counts as proof of an outage.
+
+        A pool's wait does not count if any of its sessions is in use, because it may just be exhausted.
+        """
         pool = self._pool
         if pool is None:
             has_waited = time.monotonic() >= waits_until
@@ -312,14 +314,14 @@ class Guard:
         vars(error)["orbit_failure"] = Failure(self._connection.alias, has_waited)
 
     def _may_wait(self, until: float) -> bool:
-        """A pool has waited already."""
+        """Whether the caller is a task that may keep waiting for the main database. A pool has waited already."""
         if _is_own.get() or self._connection.alias != MAIN_ALIAS or self._pool is not None:
             return False
         is_cancelled = _is_cancelled.get()
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
     def _is_still_read_only(self, session: Any) -> bool:
-        """The database is asked only if it has recently refused a write."""
+        # The database is asked only if it has recently refused a write.
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
             return False
         with self._limited(session):
@@ -356,7 +358,7 @@ class Guard:
     # -- Old sessions
 
     def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
-        """`ensure_connection` precedes each cursor, transaction and direct use of the session."""
+        """Replace `ensure_connection`, which precedes each cursor, transaction and direct use of the session."""
         if not _is_own.get():
             self.is_used_by_project = True
         if earlier_wrapper is not None:
@@ -365,7 +367,7 @@ class Guard:
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        """Django calls this before each cursor."""
+        """Check the session if that is due, and close it if it is useless. Django calls this before each cursor."""
         session = self._connection.connection
         is_due = self._is_check_due
         self._is_check_due = False
@@ -394,7 +396,7 @@ class Guard:
         return not (is_read_only and must_write)
 
     def _mark_useless(self, session: Any) -> None:
-        """The pool is drained too, because its other sessions may have failed as well."""
+        """Note that the session must be closed, and drain its pool, whose other sessions may have failed too."""
         _failed_at[self._connection.alias] = time.monotonic()
         if session is not self._useless_session:
             self._useless_session = session

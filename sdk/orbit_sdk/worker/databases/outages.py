@@ -21,7 +21,7 @@ def is_suspected(alias: str) -> bool:
 
 
 def is_unusable(alias: str) -> bool:
-    """An outage is assumed to last CHECK_SECONDS, so that not every task connects."""
+    # An outage is assumed to last CHECK_SECONDS, so that not every task connects.
     if not is_suspected(alias):
         return False
     now = time.monotonic()

@@ -47,7 +47,7 @@ def seconds_since_drain(pool: Any) -> float:
 
 
 def limit_health_check(pool: Any, seconds_max: float) -> None:
-    """With CONN_HEALTH_CHECKS, the pool itself would wait for a silent session."""
+    # With CONN_HEALTH_CHECKS, the pool itself would wait for a silent session.
     check = health_check_of(pool)
     if check is not None and not isinstance(check, _LimitedCheck):
         replace_health_check(pool, _LimitedCheck(pool, check, seconds_max))

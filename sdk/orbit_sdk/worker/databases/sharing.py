@@ -54,7 +54,7 @@ class SharedConnection:
             self._take(own)
 
     def close(self) -> None:
-        """If another job is using the connection, that job closes it later."""
+        """Close the connection. If another job is using the connection, that job closes it later."""
         if self._lock.acquire(blocking=False):
             try:
                 self._discard()
@@ -107,6 +107,6 @@ def _is_replaceable(connection: Any) -> bool:
 
 
 def _was_closed_by_server(connection: Any) -> bool:
-    """Where this cannot tell, the next statement fails, and its job tries again."""
+    # Where this cannot tell, the next statement fails, and its job tries again.
     descriptor = drivers.descriptor_of(connection.connection)
     return sys.platform != "win32" and descriptor is not None and sockets.may_be_closed(descriptor)

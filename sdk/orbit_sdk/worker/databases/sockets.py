@@ -32,7 +32,10 @@ def close_at_exec(descriptor: int | None) -> None:
 
 
 def may_be_closed(descriptor: int | None) -> bool:
-    """An idle connection with something to read has usually been closed by the server. In doubt, this is true."""
+    """Whether an idle connection has something to read, which usually means that the server has closed it.
+
+    Also true if that cannot be found out.
+    """
     if sys.platform == "win32" or descriptor is None:
         return True
     poller = select.poll()

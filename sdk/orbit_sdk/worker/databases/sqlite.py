@@ -18,7 +18,7 @@ def serialize_transactions(connections: Any) -> None:
 
 
 def _wait_for_writers(connection: Any, **signal_arguments: Any) -> None:
-    """The project's own `OPTIONS` take precedence."""
+    # The project's own `OPTIONS` take precedence.
     if connection.vendor != "sqlite" or connection.connection is None:
         return
     options = connection.settings_dict["OPTIONS"]

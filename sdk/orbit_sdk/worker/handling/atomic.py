@@ -49,7 +49,10 @@ class AtomicWork:
 
 
 class CompletionRecords(Protocol):
-    """Results are JSON text. Before a method returns a committed result, it submits the work's children."""
+    """The records in a project's databases.
+
+    Results are JSON text. Before a method returns a committed result, it submits the work's children.
+    """
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
@@ -75,7 +78,10 @@ def run_atomic_task(
     *,
     may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
-    """After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes."""
+    """Return the task's result, and call `function` for it unless it is committed already.
+
+    After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes.
+    """
     has_begun = False
 
     def call() -> str:
@@ -134,8 +140,9 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
-    """The task may catch the function's exception and continue, so earlier attempts are first barred from
-    committing.
+    """Return an atomic step's committed result.
+
+    The task may catch the function's exception and continue, so earlier attempts are first barred from committing.
     """
     try:
         return records.run(work, function)
@@ -171,7 +178,7 @@ def _encoded(result: object) -> str:
 
 
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
-    """Orbit would check the step limits only after the commit."""
+    # Orbit would check the step limits only after the commit.
     text = _encoded(marked(result))
     require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text

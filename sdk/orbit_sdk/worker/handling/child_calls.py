@@ -35,7 +35,7 @@ def publish_child(
     check: CancelCheck,
     pause: Callable[[float], object],
 ) -> Work:
-    """`pause` sleeps in the caller's thread, or in its event loop."""
+    """Submit the child that `build` returns. `pause` sleeps in the caller's thread, or in its event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
     if given_key is None and keys.is_in_branch():
@@ -130,7 +130,10 @@ def gather_children(
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
-    """The call is counted at once, because its work may run later in another branch."""
+    """Return the work of `ctx.gather`.
+
+    The call is counted at once, because its work may run later in another branch.
+    """
     naming = steps.name_gather(name, children, check, strict=strict)
     return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
 

@@ -146,7 +146,7 @@ class Context:
         return self._cancelled.wait(timeout)
 
     def _cancel(self, reason: str) -> None:
-        """The first reason is kept, unless the lease is lost later."""
+        """Ask the handler to stop. The first reason is kept, unless the lease is lost later."""
         with self._lock:
             self._cancellation.is_requested |= reason == REQUESTED
             self._cancellation.has_lost_lease |= reason == "LEASE_LOST"
@@ -343,7 +343,7 @@ class Context:
         return default
 
     def _run(self, work: Work) -> Any:
-        """For an async handler, return a coroutine that does the work."""
+        """Do the work of a step or a wait. For an async handler, return a coroutine that does the work."""
         if not self._require_steps().in_coroutine:
             return drive(work, perform)
         return self._coroutine_steps.track(work)

@@ -7,7 +7,7 @@ from orbit_sdk.worker.handling.context import Context
 
 
 def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
-    """`when` says whether the task is declared with steps."""
+    """Return the context for one run of a task's function. `when` says whether the task is declared with steps."""
     if not when or ctx._steps is None:
         return nullcontext()
     workflow = workflow_calls.Workflow(

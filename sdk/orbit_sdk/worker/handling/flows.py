@@ -34,7 +34,7 @@ _CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
-    """If one of its parts fails, the flow fails with that part's error."""
+    """Run a flow, and return its result. If one of its parts fails, the flow fails with that part's error."""
     try:
         flow = expanded(payload["flow"])
         result = _run(ctx, flow, payload.get("given", []))
@@ -90,12 +90,12 @@ def _shortest(*limits_ms: int | None) -> int | None:
 
 
 def _with_decimals_marked(ctx: Context, value: Any) -> Any:
-    """A worker with `decimals=True` reads floats as Decimals too. It cannot tell which to mark, so it marks none."""
+    # A worker with `decimals=True` reads floats as Decimals too. It cannot tell which to mark, so it marks none.
     return value if ctx._require_steps()._numbers is Numbers.DECIMAL else marked(value)
 
 
 def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:
-    """Previous results that are too large are omitted, unless the part needs them."""
+    """Return a part's child task. Previous results that are too large are omitted, unless the part needs them."""
     payload = _payload(ctx, part, given)
     if has_short_result(given) or is_larger(payload, PAYLOAD_BYTES_MAX):
         receiver = _receiver(part)

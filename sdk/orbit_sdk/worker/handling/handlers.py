@@ -68,7 +68,7 @@ class Handler:
     on_kill: Callable[[Context, Report], None] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A reader cannot be pickled, so a child process makes its own."""
+        # A reader cannot be pickled, so a child process makes its own.
         return _handler, (self.name, self.version, self.function, self.run_in, self.steps, self.sensitive)
 
     @property
@@ -155,7 +155,7 @@ def _size_in_hello(name: str, version: str, *, has_reconcile: bool) -> int:
 def _handler(
     name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool, sensitive: bool = False
 ) -> Handler:
-    """Pickled handlers name this function."""
+    # Pickled handlers name this function.
     return Handler(name, version, function, run_in, _payload_reader(function, name), steps, sensitive=sensitive)
 
 

@@ -21,7 +21,7 @@ _RESULTS_OF: Final = "$orbit.results_of"
 
 
 class FlowTooLarge(PayloadTooLarge, InvalidRequest):
-    """Programs may catch the server's error or the outbox's, so this subclasses both."""
+    """A flow exceeds a limit. Programs may catch the server's error or the outbox's, so this subclasses both."""
 
     def __init__(self, field: str, reason: str) -> None:
         InvalidRequest.__init__(self, field, reason)
@@ -31,7 +31,7 @@ class FlowTooLarge(PayloadTooLarge, InvalidRequest):
 
 
 def is_larger(value: object, bytes_max: int) -> bool:
-    """An invalid value gets its own error when it is sent."""
+    # An invalid value gets its own error when it is sent.
     try:
         return len(encode(value)) > bytes_max
     except InvalidJson:

@@ -31,7 +31,7 @@ class Inbox:
     # -- In any thread
 
     def end(self, attempt: Attempt, report: Report | None) -> None:
-        """Without a `report`, the attempt's lease is left to expire."""
+        """Queue a handler's outcome. Without a `report`, the attempt's lease is left to expire."""
         self._ended.append((attempt, report))
         self.wake()
 

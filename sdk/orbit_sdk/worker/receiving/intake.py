@@ -42,7 +42,10 @@ class Intake:
             self._link.wake_writer()
 
     def update_pause(self) -> None:
-        """Each lingering attempt keeps a thread and perhaps a database connection, so too many pause the worker."""
+        """Pause while the program asks for it or too many attempts linger, and otherwise resume.
+
+        Each lingering attempt keeps a thread and perhaps a database connection, so their number needs a limit.
+        """
         paused = self._is_pause_requested or len(self._lingering) > self._profile.concurrency
         if paused != self._protocol.paused:
             self._protocol.pause(paused)

@@ -147,7 +147,7 @@ class EventLog:
 
 
 def configured_level() -> int:
-    """The root logger starts at WARNING, so that level counts as a choice only if it writes to the console."""
+    # The root logger starts at WARNING, so that level counts as a choice only if it writes to the console.
     own_level = _own_level()
     if own_level:
         return own_level

@@ -100,7 +100,10 @@ class _JsonFormatter(logging.Formatter):
 
 
 class _JsonLines:
-    """Lines that are written at once, like a traceback, stay in one JSON object."""
+    """A text stream that wraps other text in JSON.
+
+    Lines that are written at once, like a traceback, stay in one JSON object.
+    """
 
     def __init__(self, target: TextIO) -> None:
         self.target = target

@@ -50,7 +50,7 @@ class Pulse:
             self._correct_deadline()
 
     def _correct_deadline(self) -> None:
-        """With a wrong deadline, the supervisor could kill too early, or spare a hung process."""
+        # With a wrong deadline, the supervisor could kill too early, or spare a hung process.
         deadline = max(self._deadlines.values())
         latest_acceptable = deadline + 2 * BEAT_SECONDS  # the margin that `_report` adds, and one more beat
         if not deadline <= self._reported_deadline <= latest_acceptable:

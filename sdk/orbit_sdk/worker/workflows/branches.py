@@ -39,5 +39,5 @@ def sibling_tasks() -> set[asyncio.Task[object]]:
 
 
 def _code_of(task: asyncio.Task[object]) -> object:
-    """A task whose code is unknown matches no other."""
+    # A task whose code is unknown matches no other.
     return getattr(task.get_coro(), "cr_code", task)

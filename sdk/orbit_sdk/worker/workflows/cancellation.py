@@ -33,7 +33,7 @@ class Cancellation:
         self.has_undone = False
 
     def check_for_caller(self) -> CancelCheck:
-        """The check is taken at the call, because the operation may begin in another branch."""
+        """Return the check for an operation that the task is calling now. It may begin in another branch."""
         return CancelCheck(self, is_undo=self._is_caller_undoing())
 
     def notice(self) -> None:
@@ -42,7 +42,7 @@ class Cancellation:
             _undoing.set(self)
 
     def raise_if_ignored(self) -> None:
-        """A task must not return after work was refused, because its result would claim that work."""
+        """Raise Cancelled for a task that returns after work was refused. Its result would claim that work."""
         if self.has_refused and not self.has_undone:
             raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
@@ -79,7 +79,7 @@ class CancelCheck:
             raise Cancelled(LEASE_LOST)
 
     def before_new_work(self) -> None:
-        """Work that an earlier attempt has recorded is not new."""
+        """Raise Cancelled if the operation must not begin. Work that an earlier attempt has recorded is not new."""
         if self.refuses:
             self.cancellation.has_refused = True
             raise Cancelled(REQUESTED)
@@ -96,7 +96,10 @@ class CancelCheck:
             _undoing.reset(reset_token)
 
     def scope(self, step: str | None) -> str | None:
-        """Children that undo have a scope of their own, so that a replay does not take them for its regular ones."""
+        """Return the scope of the operation's children, which is a separate one if it undoes.
+
+        A replay does not undo, and must not take these children for those that it submits in their place.
+        """
         return f"{step or ''}\nundo" if self.is_undo else step
 
 
@@ -105,7 +108,10 @@ NO_CANCEL: Final = CancelCheck()
 
 @dataclass(frozen=True, slots=True)
 class _TaskFactory:
-    """A new asyncio task inherits context variables, but no exception being handled."""
+    """Lets a new asyncio task undo too.
+
+    It inherits context variables, but no exception being handled.
+    """
 
     previous: Any
 

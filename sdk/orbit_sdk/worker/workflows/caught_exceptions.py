@@ -68,7 +68,7 @@ class CaughtExceptions:
         return None
 
     def step_ended(self, step: str, error: Exception | None, *, outer_step: str | None) -> None:
-        """The exceptions of inner steps are forgotten, because the task's code sees only this step's outcome."""
+        # The exceptions of inner steps are forgotten, because the task's code sees only this step's outcome.
         with self._lock:
             self._raised = [raised for raised in self._raised if raised.outer_step != step]
             if error is None:
@@ -146,7 +146,10 @@ class CaughtExceptions:
 
 
 def _retried_steps(failures: list[_StepException]) -> set[str]:
-    """Another try has the same name. After a sleep, the digits may differ, as in "fetch 1" and "fetch 2"."""
+    """Return the steps among `failures` that were another try of an earlier one.
+
+    Another try has the same name. After a sleep, the digits may differ, as in "fetch 1" and "fetch 2".
+    """
     failures_by_step = Counter(failure.step for failure in failures)
     retried = {step for step, count in failures_by_step.items() if count > 1}
     slept_after: set[str] = set()

@@ -49,7 +49,7 @@ class ChildKeys:
                     return key
 
     def next_in_branch(self, scope: str | None, child: SubmitTask) -> str:
-        """Equal children are interchangeable, so any order numbers them."""
+        # Equal children are interchangeable, so any order numbers them.
         options = (child.queue, child.priority, child.delay_ms, child.resource_key, child.sequence_key)
         content = digest([content_of(child), *map(str, options), str(child.fairness_key), *child.tags])
         with self._lock:

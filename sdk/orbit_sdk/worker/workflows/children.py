@@ -86,7 +86,7 @@ def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, An
 def submission_of_child(
     task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """This handles App tasks. The Django integration registers its tasks with all three generic functions."""
+    """Return the submission of an App task with its own options. The Django integration registers its tasks here."""
     if not hasattr(task, "request"):
         kinds = "a name or a task of an App or of Django"
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")

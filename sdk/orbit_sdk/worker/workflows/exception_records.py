@@ -83,7 +83,10 @@ def _instance(kind: type[Exception], record: ExceptionRecord) -> Exception:
 
 
 def _stand_in(kinds: tuple[type[Exception], ...], message: str) -> type[Exception]:
-    """There are several bases if a function has defined the class several times."""
+    """Create a subclass with a fixed message.
+
+    There are several bases if a function has defined the class several times.
+    """
     names = {"__module__": kinds[0].__module__, "__qualname__": kinds[0].__qualname__}
     return type(kinds[0].__name__, kinds, {**names, "__str__": lambda self: message, _STAND_IN: True})
 
@@ -101,7 +104,7 @@ def _path(kind: type) -> str:
 
 
 def _integers_of(value: object) -> dict[str, int]:
-    """Text is left out, because requests and clients have credentials."""
+    # Text is left out, because requests and clients have credentials.
     members: Mapping[str, object] = getattr(value, "__dict__", {})
     return {name: member for name, member in members.items() if isinstance(member, int) and not name.startswith("_")}
 
@@ -114,5 +117,5 @@ def _fits(value: object) -> bool:
 
 
 def _comes_back_unchanged(value: object) -> bool:
-    """Tuples and enum members fit, but come back as other types."""
+    # Tuples and enum members fit, but come back as other types.
     return _fits(value) and repr(decode(encode_text(marked(value)))) == repr(value)

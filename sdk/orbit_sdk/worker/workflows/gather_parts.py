@@ -31,11 +31,11 @@ class GatherParts:
 
     @property
     def first_parent_id(self) -> str | None:
-        """In a replay, this is the original."""
+        # In a replay, this is the original.
         return self._parts[0].parent_id if self._parts else None
 
     def has_part_of(self, parent_id: str) -> bool:
-        """A replay also inherits the parts of its original."""
+        # A replay also inherits the parts of its original.
         return any(part.parent_id == parent_id for part in self._parts)
 
     def have_order(self, order: str) -> bool:
@@ -53,7 +53,7 @@ class GatherParts:
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    """`task_ids` must be in ascending order."""
+    """Return the record of a part. `task_ids` must be in ascending order."""
     return GatherPart(parent_id, order, task_ids).encode()
 
 

@@ -52,7 +52,7 @@ class Journal:
                     raise
 
     def record_result(self, name: str, result: Any) -> Work:
-        """A result that looks like the record of a wait gets a *marker* first."""
+        """Record a step's return value. A result that looks like the record of a wait gets a *marker* first."""
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)
         return (yield from self.record(name, result))

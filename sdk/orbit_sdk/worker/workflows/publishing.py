@@ -86,7 +86,7 @@ class ChildPublisher:
             self._creates_queues = True
 
     def expect(self, task: Any) -> None:
-        """A subclass that runs children itself overrides this to learn their functions."""
+        """Do nothing. A subclass that runs children itself overrides this to learn their functions."""
 
     def queue_id(self, queue: str) -> str:
         return _retry_until_known(partial(self._look_up_queue, queue))
@@ -187,7 +187,7 @@ class ChildPublisher:
         return outcomes
 
     def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
-        """Listing the parent's children saves a request for each."""
+        """Return these children of one parent by id, from the list of its children instead of one request for each."""
         first = self.client.get_task(task_ids[0])
         siblings: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])

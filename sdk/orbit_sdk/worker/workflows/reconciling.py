@@ -75,7 +75,7 @@ def checked_after_ms(after: object) -> int:
 
 
 def accepts(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
-    """A mistake in the signature would otherwise show only after a crash."""
+    # A mistake in the signature would otherwise show only after a crash.
     try:
         signature_of(function).bind(*args, **kwargs)
     except TypeError:

@@ -20,7 +20,7 @@ from orbit_sdk.worker.workflows.work import Admit, Work
 
 
 class SignalWaits:
-    """A `scope` identifies the call of the step that a wait is in, if any."""
+    """The waits for signals of one attempt. A `scope` identifies the call of the step that a wait is in, if any."""
 
     def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
         self._journal = journal
@@ -73,7 +73,7 @@ class SignalWaits:
         return None
 
     def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
-        """Orbit lists records in the order of their arrival."""
+        # Orbit lists records in the order of their arrival.
         by_record = {step_codec.signal_name(signal): signal for signal in signals}
         records = self._journal.done.copy()  # Another thread may add one.
         for name, payload in records.items():

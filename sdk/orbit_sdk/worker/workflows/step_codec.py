@@ -123,7 +123,7 @@ def timeout_name(wait: str) -> str:
 
 
 def try_name(task_id: str, step: str, number: int) -> str:
-    """A replay has another task id, so its steps get all their tries."""
+    # A replay has another task id, so its steps get all their tries.
     return f"try {number} of step {digest([task_id, step])}"
 
 
@@ -132,7 +132,7 @@ def gather_name(number: int, scope: str | None = None) -> str:
 
 
 def branch_gather_name(number: int, children: str, scope: str | None) -> str:
-    """`children` is their digest."""
+    """Name a gather in a branch. `children` is their digest."""
     return f"gather {number} of {children}{_in_scope(scope)}"
 
 
@@ -155,7 +155,7 @@ def outcomes_name(gather: str) -> str:
 
 
 def branch_child_name(key: str) -> str:
-    """A replay's key differs only before the last colon."""
+    # A replay's key differs only before the last colon.
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 
 
@@ -164,7 +164,7 @@ def is_branch_child_name(name: str) -> bool:
 
 
 def exception_name(step: str, number: int) -> str:
-    """Exceptions are numbered, because a loop can make one step raise many times."""
+    # Exceptions are numbered, because a loop can make one step raise many times.
     return f"exception {number} of step {digest([step])}"
 
 

@@ -45,7 +45,7 @@ class StepOptions:
 
 
 def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
-    """An `except` clause would notice an invalid class only after the step has begun."""
+    # An `except` clause would notice an invalid class only after the step has begun.
     if refused is None:
         return ()
     refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
@@ -57,7 +57,10 @@ def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
 
 
 def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
-    """A function with `**kwargs` would accept an option of `ctx.using`, and run without the expected protection."""
+    """Raise ConfigError if a keyword of `ctx.step` names an option that only `ctx.using` takes.
+
+    A function with `**kwargs` would accept an option of `ctx.using`, and run without the expected protection.
+    """
     for keyword in ("atomic", "reconcile", "reconcile_after"):
         if keyword in kwargs:
             advice = f"write using({keyword}=...).step(...) for the option, or using().step(...) for an argument"

@@ -50,7 +50,7 @@ def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
 
 
 def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
-    """Without this test, a stored name could make a worker call any function of a library."""
+    # Without this test, a stored name could make a worker call any function of a library.
     while isinstance(value, partial):
         value = value.func
     function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
@@ -64,7 +64,7 @@ def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
 
 
 def _path_of(function: Callable[..., object]) -> str | None:
-    """A lambda, a nested function or an instance's method has no path."""
+    # A lambda, a nested function or an instance's method has no path.
     # A spawned process calls the main program `__mp_main__`, but `__main__` works there too.
     module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
     path = f"{module}:{getattr(function, '__qualname__', '')}"

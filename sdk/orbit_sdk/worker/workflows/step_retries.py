@@ -25,7 +25,7 @@ _JITTER_RATIO = 0.2  # It only shortens a backoff, so that a test can advance it
 
 @dataclass(frozen=True, slots=True)
 class StepRetry:
-    """`is_default` means that the policy is the task's `step_retry`."""
+    """How one step is retried. `is_default` means that the policy is the task's `step_retry`."""
 
     ctx: Caller
     policy: RetryPolicy

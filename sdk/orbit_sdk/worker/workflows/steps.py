@@ -154,7 +154,7 @@ class Steps:
         self._used_names.add(name)
 
     def admit(self, check: CancelCheck) -> None:
-        """A once step is not refused after a cancel, because it would become UNKNOWN."""
+        """Raise Cancelled if a cancel forbids new work, except in a `once=True` step, which would become UNKNOWN."""
         if not self._is_inside_once_step():
             check.require_lease()
             check.before_new_work()
@@ -205,7 +205,10 @@ class Steps:
             )
 
     def _refuse_in_transaction(self, name: str, *other_records: str) -> None:
-        """A wait or an error inside the task's transaction would roll back steps that are recorded as done."""
+        """Raise ConfigError inside a transaction of the task, unless an earlier attempt has recorded the operation.
+
+        A wait or an error inside the task's transaction would roll back steps that are recorded as done.
+        """
         is_recorded = any(record in self.done for record in (name, *other_records))
         if not is_recorded and (self.has_outer_transaction or has_own_transaction()):
             problem = "whose rollback would undo steps that count as done"
@@ -357,7 +360,7 @@ class Steps:
     def _run_once_step(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """Once steps run one at a time, even in branches, because Orbit can ask about only one open step."""
+        # Once steps run one at a time, even in branches, because Orbit can ask about only one open step.
         function = call.function.function
         if not callable(function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(f"step {name!r} needs a function, not {type(function).__name__}: do not call it yourself")
@@ -380,7 +383,10 @@ class Steps:
     def _open_and_call(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """After an error the step stays open, unless the error is in `refused` or is the step's own snooze."""
+        """Run a once step.
+
+        After an error the step stays open, unless the error is in `refused` or is the step's own snooze.
+        """
         try:
             yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
@@ -466,7 +472,7 @@ class Steps:
 
     @property
     def may_be_in_step(self) -> bool:
-        """A thread that a step's function starts does not know the step."""
+        # A thread that a step's function starts does not know the step.
         return self.current is not None or (bool(self._running) and current_task() is None)
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:

@@ -59,7 +59,7 @@ class Waits:
         return Suspended(self.pending)
 
     def deadline(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
-        """The deadline is recorded, so that every attempt sees the same one."""
+        # The deadline is recorded, so that every attempt sees the same one.
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)
             yield from self._journal.record(name, encode_deadline(until), kind)

@@ -92,7 +92,7 @@ class Callbacks:
                 callback()
 
     def _call_early(self, callback: Callback) -> None:
-        """As after a commit, the callback's error does not fail the work."""
+        """Run a callback inside the transaction. As after a commit, the callback's error does not fail the work."""
         try:
             self._call(callback)
         except DatabaseError:  # The transaction is broken, and a retry can succeed.
@@ -118,7 +118,7 @@ class Callbacks:
             self._ctx.log.warning(_CAN_BE_LOST, getattr(function, "__qualname__", type(function).__name__))
 
     def _call(self, callback: Callback) -> None:
-        """The task's middleware has ended by now, so its tenant is activated again."""
+        # The task's middleware has ended by now, so its tenant is activated again.
         with nullcontext() if _is_orbits_bookkeeping(callback) else tenant_activation.of_attempt():
             callback()
 
@@ -172,7 +172,10 @@ def _is_outbox_method(callee: object) -> bool:
 
 
 def _is_outbox_task(candidate: Any) -> bool:
-    """`candidate` is an object or, if it comes from bytecode, a `Call` such as that of `using()`."""
+    """Whether this is a Django task that is enqueued through the outbox, or a call of `using()` that returns one.
+
+    `candidate` is an object or, if it comes from bytecode, a `Call` such as that of `using()`.
+    """
     if type(candidate) is Call:
         if type(candidate.callee) is not Attribute or candidate.callee.name != "using":
             return False

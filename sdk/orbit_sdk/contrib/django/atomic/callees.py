@@ -32,7 +32,10 @@ class Attribute(NamedTuple):
 
 
 class Call(NamedTuple):
-    """`callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` is None if arguments are unpacked."""
+    """A call that the function makes.
+
+    `callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` is None if arguments are unpacked.
+    """
 
     callee: object
     keywords: tuple[str, ...] | None = None

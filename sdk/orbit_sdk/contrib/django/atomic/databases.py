@@ -8,7 +8,10 @@ from orbit_sdk.errors import ConfigError
 
 
 def database_of(atomic: bool | str) -> str:
-    """True means the outbox's database, so that the tasks which the function enqueues commit with it."""
+    """Return the database alias for a value of the `atomic` option.
+
+    True means the outbox's database, so that the tasks which the function enqueues commit with it.
+    """
     alias = atomic if isinstance(atomic, str) else router.db_for_write(OutboxEntry)
     if alias not in connections.settings:
         raise ConfigError(f"atomic names the database {alias!r}, which is not in DATABASES")
@@ -22,7 +25,7 @@ def has_records(alias: str) -> bool:
 
 
 def has_table(alias: str, table: str) -> bool:
-    """On PostgreSQL, this uses the search path, because django-tenants limits introspection to one schema."""
+    # On PostgreSQL, this uses the search path, because django-tenants limits introspection to one schema.
     connection = connections[alias]
     if connection.vendor != "postgresql":
         return table in connection.introspection.table_names()

@@ -100,7 +100,10 @@ class _Guard:
 
 
 def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
-    """Django never opens a durable block itself, so one shows that the project wants a separate commit."""
+    """Whether the current write may happen twice: it is in a durable block, or comes from logging or the cache.
+
+    Django never opens a durable block itself, so one shows that the project wants a separate commit.
+    """
     if is_in_durable_block(connection):
         return True
     callers = traceback.walk_stack(inspect.currentframe())

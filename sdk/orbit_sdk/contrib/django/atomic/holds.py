@@ -80,7 +80,7 @@ class Holds:
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
-        """The work is committed, so a database error must not fail it."""
+        # The work is committed, so a database error must not fail it.
         try:
             with own_statements():
                 yield
@@ -119,7 +119,10 @@ class _CallbackRows:
                 wake_relay_on_commit(self._alias, destination)
 
     def make_due_in(self, seconds: float) -> None:
-        """`created_at` moves too, because delays, expiry and the order of cancels count from it."""
+        """Set the rows' due time.
+
+        `created_at` moves too, because delays, expiry and the order of cancels count from it.
+        """
         moment = timezone.now() + timedelta(seconds=seconds)
         # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
         lead = F("created_at") - F("next_attempt_at")
@@ -144,8 +147,9 @@ class _CallbackRows:
             self._note_command(command, self._alias)
 
     def _note_entries(self, execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
-        """Most entries are inserted with plain SQL, which sends no signal, so their digests come from its
-        parameters.
+        """Note the key digests among the parameters of an INSERT into the outbox.
+
+        Most entries are inserted with plain SQL, which sends no signal, so their digests come from its parameters.
         """
         result = execute(sql, params, many, context)
         if _INSERTS_ENTRIES.search(str(sql)):

@@ -52,7 +52,7 @@ def _before_defaults(task: DjangoTask, settings: Mapping[str, Any]) -> TaskOptio
 
 
 def own_options(task: DjangoTask) -> TaskOptions:
-    """A task that was defined for another backend has none."""
+    # A task that was defined for another backend has none.
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
@@ -85,7 +85,10 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask) -> TaskOptions:
-    """A default that conflicts with another option, or needs one that is not set, is left out without an error."""
+    """Complete the options with the defaults.
+
+    A default that conflicts with another option, or needs one that is not set, is left out without an error.
+    """
     usable = defaults.given()
     if not usable:
         return options
@@ -125,7 +128,7 @@ def _retries_on_request(options: TaskOptions) -> bool:
 
 
 def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:
-    """The exact name has precedence, then the longest pattern, then the first."""
+    """Return the matching patterns by precedence: the exact name, then the longest. Of equal ones, the first wins."""
     matching = [pattern for pattern in _patterns(settings) if fnmatchcase(path, pattern)]
     return sorted(matching, key=lambda pattern: (pattern != path, -len(pattern)))
 

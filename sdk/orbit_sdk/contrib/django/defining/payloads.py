@@ -27,7 +27,10 @@ DECLARED_TASKS: dict[tuple[str, str], DjangoTask] = {}
 
 @dataclass(frozen=True)
 class Call:
-    """`reference` is the id of the result, or None if the call bypassed the outbox."""
+    """The arguments and Django's priority of one enqueued task.
+
+    `reference` is the id of the result, or None if the call bypassed the outbox.
+    """
 
     args: list[Any]
     kwargs: dict[str, Any]

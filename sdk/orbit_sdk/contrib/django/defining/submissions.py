@@ -107,8 +107,9 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
 
 
 def definition_of(task: DjangoTask, options: TaskOptions) -> Definition:
-    """Under a repeated key, only the options of `using()` can conflict, because a deploy may have changed the
-    others.
+    """Return the task's aliases, and the options that this call has set with `using()`.
+
+    Under a repeated key, only the options of `using()` can conflict, because a deploy may have changed the others.
     """
     declared = declared_task(task.module_path) or task
     overridden = []

@@ -176,7 +176,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             return await sync_to_async(self.enqueue_many)(calls)
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Django's backends for tests ignore this, like a declared schedule."""
+        """Set a schedule, or delete it for None. Django's backends for tests ignore this, like a declared schedule."""
         backend = self.get_backend()
         if hasattr(backend, "change_schedule"):
             backend.change_schedule(self, name, schedule)
@@ -219,7 +219,10 @@ def _declared_task(task: OrbitTask) -> OrbitTask | None:
 
 
 def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
-    """Stored pickles refer to this function by name. It does not validate, because the settings may have changed."""
+    """Import the task at `path`, and return a copy with the pickled changes.
+
+    Stored pickles refer to this function by name. It does not validate, because the settings may have changed.
+    """
     task: DjangoTask = copy_task(import_string(path))
     for name, value in changes.items():
         object.__setattr__(task, name, value)
@@ -227,7 +230,7 @@ def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
 
 
 def copy_task[T: DjangoTask](task: T) -> T:
-    """On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail."""
+    # On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail.
     copied = object.__new__(type(task))
     for member in fields(task):
         object.__setattr__(copied, member.name, getattr(task, member.name))

@@ -48,7 +48,10 @@ class _TenantContext:
 
 @contextmanager
 def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object = None) -> Iterator[None]:
-    """The middleware does not see the block's exceptions. If none activates the tenant, new tasks still get it."""
+    """Run the block with the tenant.
+
+    The middleware does not see the block's exceptions. If none activates the tenant, new tasks still get it.
+    """
     if tenant is None or tenants.tenant_function(settings) is None:
         yield
         return

@@ -123,7 +123,7 @@ class OutboxHandle(TaskHandle[Any]):
             return super().get(seconds_left)
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
-        """A missing entry may have been pruned, so Orbit is asked then."""
+        """Like `outbox.wait_until_sent`, but ask Orbit if the entry is missing, because it may have been pruned."""
         if outbox.find(self.reference) is None:
             try:
                 return self._reader().task(self.reference).task_id, timeout

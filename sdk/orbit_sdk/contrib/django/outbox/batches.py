@@ -38,7 +38,7 @@ _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.valu
 
 
 class NewEntry(NamedTuple):
-    """`is_new` is true for a generated key, which cannot be in the outbox yet."""
+    """An entry to write. `is_new` is true for a generated key, which cannot be in the outbox yet."""
 
     key: str
     is_new: bool
@@ -123,7 +123,7 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
 
 
 def _add_related_rows(inserted: Sequence[NewEntry], alias: str) -> None:
-    """These rows contain the entries' IDs, so the entries are read back."""
+    # These rows contain the entries' IDs, so the entries are read back.
     sensitive_keys = [entry.key for entry in inserted if is_sensitive(entry.request)]
     if sensitive_keys:
         outbox.schedule_erasures(_stored(sensitive_keys, alias).values(), alias)

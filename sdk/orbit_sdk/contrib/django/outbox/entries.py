@@ -222,7 +222,10 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
 
 
 def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
-    """Django's priority is in the payload, so a deploy that changes it changes the payload too. That is no conflict."""
+    """Return copies of `task` that have the priority of the `original` call, for a comparison.
+
+    Django's priority is in the payload, so a deploy that changes it changes the payload too. That is no conflict.
+    """
     if "priority" not in task.payload:  # It is not a Django task.
         return [task]
     priorities: list[object]
@@ -247,7 +250,10 @@ def sending_priority(task: SubmitTask) -> int:
 
 
 def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
-    """If another open transaction has inserted the key, the unique index makes this one wait for its end."""
+    """Return the entry that has this key, inserting `entry` if there is none.
+
+    If another open transaction has inserted the key, the unique index makes this one wait for its end.
+    """
     vendor = connections[alias].vendor
     same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
     # On SQLite, the insert comes first: a transaction that has read fails instead of waiting for another writer.
@@ -410,7 +416,7 @@ def encode_request(task: SubmitTask) -> str:
 
 
 def decode_request(text: str) -> SubmitTask:
-    """Numbers in the payload keep every digit."""
+    # Numbers in the payload keep every digit.
     try:
         members = decode(text)
         if isinstance(members, dict) and "payload" in members:

@@ -12,9 +12,10 @@ from orbit_sdk.shared.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUE
 
 
 class EntryKeys(NamedTuple):
-    """`fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits.
+    """The values of an entry's two grouping columns.
 
-    `burst` is the column that identifies the entry's debounce group.
+    `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits. `burst` is
+    the column that identifies the entry's debounce group.
     """
 
     fairness_hash: int = 0

@@ -140,7 +140,10 @@ def _caused_by_cancels(
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
-    """A refused entry counts too. It is about to be canceled, and its cancel causes no follow-up of its own."""
+    """Return whether the task has the tag, and was canceled or asked to stop.
+
+    A refused entry counts too. It is about to be canceled, and its cancel causes no follow-up of its own.
+    """
     task = _find(reader, task_id)
     if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):
         return True

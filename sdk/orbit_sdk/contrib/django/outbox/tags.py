@@ -10,7 +10,7 @@ from orbit_sdk.encoding.references import reference_of
 
 
 def tags_in(request: str) -> list[str]:
-    """Most requests have no tags, so the text is searched before it is parsed."""
+    # Most requests have no tags, so the text is searched before it is parsed.
     if '"tags"' not in request:
         return []
     return list(decode(request).get("tags", ()))

@@ -33,9 +33,10 @@ _due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary
 
 
 def due_time_of_command(using: str, now: datetime) -> datetime:
-    """The commands of one transaction share their due time, so that relays see them as a group.
+    """Return the `next_attempt_at` of a new command.
 
-    After a rollback, the next transaction's commands get the old time, which only makes them due earlier.
+    The commands of one transaction share their due time, so that relays see them as a group. After a rollback, the next
+    transaction's commands get the old time, which only makes them due earlier.
     """
     connection = connections[using]
     if not runs_commit_hooks(connection):
@@ -60,7 +61,10 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
 
 
 def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Every write registers this, because a savepoint's rollback drops callbacks. Only the first call notifies."""
+    """Send the datagram and the notification after a commit.
+
+    Every write registers this, because a savepoint's rollback drops callbacks. Only the first call notifies.
+    """
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
     # Inside a transaction, NOTIFY would wait for the next commit.
@@ -70,7 +74,7 @@ def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """This uses the driver directly, so that Django neither counts the statement nor connects for it."""
+    # This uses the driver directly, so that Django neither counts the statement nor connects for it.
     session = connection.connection
     throttle = _throttles[connection.alias, destination]
     silence_seconds = throttle.admit()
@@ -87,7 +91,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
-    """Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off."""
+    # Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off.
     if connection.vendor != "postgresql":
         return False
     backends = getattr(settings, "TASKS", None)

@@ -129,7 +129,11 @@ def running_result(alias: str, task: DjangoTask, ctx: Context, call: Call) -> Or
 def _add_enqueue_values(
     result: OrbitTaskResult, alias: str, task: DjangoTask, offered: OfferedTask, reference: str | None, now: datetime
 ) -> None:
-    """The offer lacks these values. They cost a query and few tasks use them, so they are read on first access."""
+    """Give a running task's result its enqueue values, which the server's offer lacks.
+
+    They cost a query and most tasks never use them, so they are usually read on first access. A failed read is only
+    logged, and the result then has what the offer and the task's definition say.
+    """
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
     read = partial(_read_enqueue_values, alias, task, offered, reference, defaults)
@@ -167,7 +171,10 @@ def _client_of(alias: str) -> OrbitClient:
 
 
 def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: OfferedTask, now: datetime) -> None:
-    """Each wait of a workflow ends an attempt, so reading these at every resume would take quadratic time."""
+    """Give a running task's result the first start and the errors of earlier attempts, on first access.
+
+    Each wait of a workflow ends an attempt, so reading these at every resume would take quadratic time.
+    """
     defaults = {"started_at": now, "errors": []}
     read = partial(_read_earlier_attempts, alias, offered, result.id, defaults)
     if in_memory.orbit is None:
@@ -194,7 +201,10 @@ def _read_earlier_attempts(
 def result_of_entry(
     backend: SendsToOrbit, result_id: str, entry: OutboxEntry, *, refresh: bool = True
 ) -> OrbitTaskResult:
-    """Without `refresh`, the result has only what the entry says."""
+    """Return the result of a task that went through the outbox.
+
+    Without `refresh`, the result has only what the entry says.
+    """
     request = decode(entry.request)
     payload = _HIDDEN_PAYLOAD if request.get("sensitive") else request["payload"]
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
@@ -323,7 +333,7 @@ def visible_entry(backend: SendsToOrbit, result_id: str) -> OutboxEntry | None:
 
 
 def _require_visible(backend: SendsToOrbit, result_id: str, tags: Collection[str]) -> None:
-    """Another tenant's task counts as missing, because its ID can be computed from its key."""
+    """Treat a task that is not the active tenant's like a missing one. Its ID can be computed from its key."""
     if not current_scope(backend.options).can_see(tags):
         raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}")
 
@@ -353,7 +363,7 @@ def _enqueue_values_of_entry(entry: OutboxEntry) -> dict[str, Any]:
 
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """Orbit's task lacks the idempotency key."""
+    """Return the enqueue values except the idempotency key, which Orbit's task lacks."""
     # Orbit does not store `run_after`. A task's `available_at` begins with that value, but a retry moves it.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
@@ -371,7 +381,10 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
 
 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
-    """`result.task` can be enqueued again, so only a SAFE policy becomes a number, which declares it safe to repeat."""
+    """Convert a stored retry policy to a value for the `retry` option of `result.task`.
+
+    `result.task` can be enqueued again, so only a SAFE policy becomes a number, which declares it safe to repeat.
+    """
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
         return RetryPolicy.on_request(retry.get("max_attempts"), **backoff)
@@ -405,7 +418,10 @@ def _read_outcome(
 
 
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
-    """`using()` would validate again, but a result must stay readable after its queue has left the settings."""
+    """Return a copy of the task with the options that it was enqueued with.
+
+    `using()` would validate again, but a result must stay readable after its queue has left the settings.
+    """
     task_copy = copy_task(task)
     for name, value in options.items():
         # A task of another backend lacks Orbit's options. A key function is kept, because the copy can be enqueued with
@@ -421,5 +437,5 @@ def project_time(moment: datetime) -> datetime:
 
 
 def worker_ids(attempts: int) -> list[str]:
-    """Django counts a result's attempts by these made-up ids."""
+    """Return a made-up worker id for each attempt, because Django counts a result's attempts by these ids."""
     return [f"attempt-{number}" for number in range(1, attempts + 1)]

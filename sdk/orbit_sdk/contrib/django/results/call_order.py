@@ -80,7 +80,10 @@ def _read_next_page(
 
 
 def _can_continue_after(read_after: ReadAfter, page: list[Listed], shown: list[Listed], limit: int) -> bool:
-    """The next request names the last of `shown`. If that is not the last of `page`, it must find this page again."""
+    """Whether the user's request for the next page would continue at the right place.
+
+    The next request names the last of `shown`. If that is not the last of `page`, it must find this page again.
+    """
     if not page or shown[-1] is page[-1]:
         return True
     return _find_last_read_id(read_after, shown[-1].result.id, limit) == page[-1].result.id
@@ -116,7 +119,10 @@ def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list
 
 
 def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
-    """A task without a call key borrows the newest key of the calls accepted before it, and so stays above them."""
+    """Sort a page by the time of the calls, newest first.
+
+    A task without a call key borrows the newest key of the calls accepted before it, and so stays above them.
+    """
     with_keys: deque[tuple[CallKey, Listed]] = deque()
     at_the_end: deque[Listed] = deque()
     newest_key = None

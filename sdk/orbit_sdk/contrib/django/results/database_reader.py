@@ -127,7 +127,7 @@ class DatabaseReader(TaskReader):
         return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()
 
     def _with_wait_reason(self, task: Task) -> Task:
-        """Only the server can say why a task waits, because that is not stored."""
+        # Only the server can say why a task waits, because that is not stored.
         if task.state not in (TaskState.SCHEDULED, TaskState.READY) or task.waiting is not None:
             return task
         # Unlike `client.get_task`, this request has a short time limit.

@@ -66,7 +66,10 @@ def _read(
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEntry | None) -> Iterable[Listed]:
-    """`last_entry` is the entry of the last result seen, if that has no task in Orbit."""
+    """List the waiting entries, followed by Orbit's tasks and the failed entries.
+
+    `last_entry` is the entry of the last result seen, if that has no task in Orbit.
+    """
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
     if last_entry is not None and not is_waiting(last_entry):

@@ -40,7 +40,7 @@ def orbit_tables() -> AbstractContextManager[OrbitTables]:
 
 @contextmanager
 def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTables]:
-    """A transaction that reads from a snapshot may be out of date, so that needs a second connection."""
+    """Use the project's connection, unless its transaction reads from a snapshot, which may be out of date."""
     tables = OrbitTables(project, f"{schema}.")
     if project.get_autocommit():
         yield tables

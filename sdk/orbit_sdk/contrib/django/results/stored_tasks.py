@@ -168,7 +168,7 @@ class StoredTasks:
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
-    """`g` is the row in the table of tags."""
+    """Return the SQL conditions for a search's handlers, states and `before`. `g` is the row in the table of tags."""
     conditions: list[Query] = []
     task_clauses = ["1 = 1"]  # never empty, so that they can be joined
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):

@@ -24,7 +24,7 @@ def is_waiting(entry: OutboxEntry) -> bool:
 
 
 def _is_sensitive_call(task: Task) -> bool:
-    """Children, replays and scheduled runs have no entry."""
+    # Children, replays and scheduled runs have no entry.
     return bool(task.sensitive) and not (task.parent_task_id or task.replayed_from or task.plan_id)
 
 

@@ -48,7 +48,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.compatibility, deploy=True)
 def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """This runs only with `--deploy`, because importing the server's libraries would delay every command."""
+    # This runs only with `--deploy`, because importing the server's libraries would delay every command.
     for alias, backend in orbit_backends().items():
         with suppress(ConfigError):  # `check_nodes` reports these errors, and also a server of another version.
             require_platform()
@@ -66,7 +66,7 @@ def _version_of(node: NodeOptions) -> str:
 
 
 def _is_development() -> bool:
-    """Django's test runner turns DEBUG off, but not in the settings module."""
+    # Django's test runner turns DEBUG off, but not in the settings module.
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
     return bool(settings.DEBUG or getattr(module, "DEBUG", False))
 

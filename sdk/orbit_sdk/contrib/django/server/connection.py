@@ -64,9 +64,10 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 
 
 def needs_development_node(options: Mapping[str, Any]) -> bool:
-    """A shell that is set up for the `orbit` command names only the development server's credentials file.
+    """Return whether `manage.py orbit` must run the development server.
 
-    `manage.py orbit` gives its own worker a URL too, so that the worker does not start a second server.
+    A shell that is set up for the `orbit` command names only the development server's credentials file. `manage.py
+    orbit` gives its own worker a URL too, so that the worker does not start a second server.
     """
     if not is_configured(options):
         return True
@@ -83,7 +84,7 @@ def environment_names_development_node() -> bool:
 
 
 def is_development_node(credentials: Credentials) -> bool:
-    """A project may keep a file of its own at the development server's path."""
+    # A project may keep a file of its own at the development server's path.
     is_at_that_path = credentials.path is not None and credentials.path.resolve() == development_credentials().resolve()
     return is_at_that_path and (development_folder() / SECRET_KEY_FILE).exists()
 
@@ -104,7 +105,10 @@ def configured_credentials(node: NodeOptions) -> Credentials:
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """With NODE, the credentials name a server that is running now. Raises ConnectionLost if there is none."""
+    """Read the backend's credentials.
+
+    With NODE, the credentials name a server that is running now. Raises ConnectionLost if there is none.
+    """
     node = node_options(options)
     if node is not None:
         return node.credentials(node_urls(node)[0])

@@ -34,7 +34,7 @@ class DerivedDatabase:
 
 
 def derived_database() -> DerivedDatabase:
-    """This makes no query, so the tables may not exist."""
+    """Return where Orbit's tables belong. This makes no query, so the tables may not exist."""
     alias = router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
     vendor = connections[alias].vendor
     database_settings = connections[alias].settings_dict

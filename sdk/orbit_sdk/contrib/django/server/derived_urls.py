@@ -61,7 +61,7 @@ def derived_url() -> str:
 
 
 def _postgresql_url(values: dict[str, str]) -> str:
-    """The host and the port go into the query string, as libpq allows."""
+    # The host and the port go into the query string, as libpq allows.
     values["options"] = _SESSION_ARGUMENT.sub("", values.get("options", "")).strip()
     return _url("postgresql", "", values.pop("dbname", ""), values)
 

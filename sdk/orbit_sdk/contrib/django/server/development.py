@@ -144,7 +144,7 @@ class DevelopmentNode:
         return self._server_from_source()
 
     def _server_from_source(self) -> list[str]:
-        """The server gets an environment of its own, because it may need another version of Django than the project."""
+        # The server gets an environment of its own, because it may need another version of Django than the project.
         environment = self.folder / f"server-{VERSION}{_server_extra()}"
         program = environment / "bin" / PROGRAM
         try:
@@ -197,7 +197,7 @@ class DevelopmentNode:
 
 
 def _lock(file: IO[str], *, wait: bool) -> bool:
-    """The lock lasts until the file is closed. Without `wait`, return False if another process has it."""
+    """Lock the file until it is closed or this process ends. Without `wait`, return False if another process has it."""
     import fcntl  # Windows lacks it, and imports this module too.
 
     try:
@@ -216,12 +216,12 @@ def _last_port() -> int:
 
 
 def list_queues_in_credentials(client: OrbitClient) -> None:
-    """This lets the clients that read the file refer to queues by name."""
+    """Add the server's queues to its credentials file, so that clients that read it can refer to them by name."""
     _update_credentials(queues={queue.name: queue.queue_id for queue in client.list_queues(page_size=200)})
 
 
 def _update_credentials(**members: object) -> None:
-    """The file is replaced in one step, because web processes read it at any time."""
+    # The file is replaced in one step, because web processes read it at any time.
     path = development_credentials()
     document = {**json.loads(path.read_text()), **members}
     with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as draft:  # Only its owner can read it.

@@ -68,7 +68,10 @@ def node_urls(node: NodeOptions) -> list[str]:
 
 @lru_cache(maxsize=16)
 def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
-    """A copied database lists the original's servers. `addresses` is only the cache key."""
+    """Raise ConnectionLost if the project's database is a copy, whose addresses are the original's servers.
+
+    `addresses` is only the cache key, so that the check is repeated when they change.
+    """
     guard = ProjectGuard()
     if guard.is_copy():
         raise ConnectionLost(guard.refusal())
@@ -97,7 +100,10 @@ class _Routes[TransportT]:
         self.last_route: Credentials | None = None  # the latest route whose token was accepted
 
     def attempts(self, urls: list[str], request: Request) -> Generator[TransportT, Response, Response]:
-        """After a lost connection, the next server is tried only if that cannot repeat a change."""
+        """Yield each transport through which to send the request, and receive its response.
+
+        After a lost connection, the next server is tried only if that cannot repeat a change.
+        """
         for url in urls[:-1]:
             try:
                 return (yield from self._attempts_at(url))
@@ -249,13 +255,16 @@ class _AsyncFollowingTransport:
 
 
 def _read_urls_in_worker(node: NodeOptions) -> list[str]:
-    """Web processes must not call this, because it gives all later connections the worker's time limits."""
+    """Return the URLs of the running servers.
+
+    Web processes must not call this, because it gives all later connections the worker's time limits.
+    """
     guard_new_connections(connections)
     return _read_in_thread(node)
 
 
 def _read_in_thread(node: NodeOptions) -> list[str]:
-    """This keeps the caller's thread from opening a connection."""
+    """Read the addresses in another thread, so that the caller keeps no connection."""
 
     def read() -> list[str]:
         try:

@@ -23,7 +23,10 @@ _PIP_VARIABLES = (
 
 
 def inherited_environment() -> dict[str, str]:
-    """Each value is a `Secret`, so that error reports do not show it."""
+    """Return this process's environment, without what would mix the project with the server.
+
+    Each value is a `Secret`, so that error reports do not show it.
+    """
     environ: dict[str, str] = {
         name: Secret(value) for name, value in os.environ.items() if name not in _PROJECT_VARIABLES
     }
@@ -48,7 +51,7 @@ def installer_environment() -> dict[str, str]:
 
 
 def _is_for_project(folder: Path) -> bool:
-    """Heroku and some launchers add the project's own folder, whose modules could shadow the server's."""
+    # Heroku and some launchers add the project's own folder, whose modules could shadow the server's.
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True
     is_needed = any(os.path.exists(folder / name) for name in ("orbit_project", "sitecustomize.py"))

@@ -44,7 +44,10 @@ def development_guard(alias: str | None, using: str | None = None) -> Developmen
 
 @own_statements()
 def admit_worker(guard: ProjectGuard) -> None:
-    """A database that is down raises its error, because it may be a copy. One that is not yet migrated passes."""
+    """Raise ConfigError if the guard does not let a worker start on this database.
+
+    A database that is down raises its error, because it may be a copy. One that is not yet migrated passes.
+    """
     database = connections[router.db_for_write(OutboxEntry)]
     try:
         if not _is_migrated(database.alias):
@@ -116,7 +119,7 @@ class DevelopmentGuard(ProjectGuard):
         )
 
     def _may_take_others_work(self) -> bool:
-        """In a copy, even the entries with the development server's destination may be the original's."""
+        # In a copy, even the entries with the development server's destination may be the original's.
         if not self._is_shared():
             return False
         has_own_destination = self._destination.endswith(DEVELOPMENT)
@@ -137,15 +140,16 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        """No fingerprint is stored, because it would count as a mark."""
+        # No fingerprint is stored, because it would count as a mark.
         objection = self.objection()
         if objection:
             raise ConfigError(objection)
 
     def _marks(self) -> list[QuerySet[Model]]:
-        """Backends that name their own servers have other destinations, so their marks do not count.
+        """Return queries for the marks that other servers have left.
 
-        The fingerprint does not say who stored it, so it counts only if there is no such backend.
+        Backends that name their own servers have other destinations, so their marks do not count. The fingerprint does
+        not say who stored it, so it counts only if there is no such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]

@@ -163,7 +163,7 @@ class DatabaseGuard:
         return ".\n".join(lines)
 
     def _listed(self, objections: Sequence[str]) -> str:
-        """Suggested commands get `--backend`, because the server does not know its alias."""
+        """Join the objections. Suggested commands get `--backend`, because the server does not know its alias."""
         command = "`manage.py orbit_server"
         return ".\nAlso, ".join(objections).replace(command, command + self._backend_option)
 
@@ -194,9 +194,7 @@ def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored:
 
 
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:
-    """Accept the database that was refused last, or the project's copy. Any other id raises, so a typo stops
-    nothing.
-    """
+    """Accept the database that was refused last, or the project's copy. A mistyped id raises ConfigError."""
     project = project or ProjectGuard()
     try:
         is_confirmed = is_id(database_id) and (database_id == project.copy_id() or _switch(namespace, database_id))

@@ -130,7 +130,7 @@ def _python_environment(node: NodeOptions) -> dict[str, str]:
 
 
 def _import_path() -> dict[str, str]:
-    """A server that is not installed is found if this virtual environment is directly inside a checkout of Orbit."""
+    # A server that is not installed is found if this virtual environment is directly inside a checkout of Orbit.
     if importlib.util.find_spec("orbit_project") is not None:
         return {}
     checkout = Path(sys.prefix).parent

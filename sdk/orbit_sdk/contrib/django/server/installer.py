@@ -24,7 +24,7 @@ LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
 
 
 def install_server(python: Path, requirement: str) -> None:
-    """After an error, the installation stays as it was."""
+    """Make `python` run the server that `requirement` names, or after an error leave it as it is."""
     objection = objection_to_python(python)
     if objection:
         raise ConfigError(objection)
@@ -75,7 +75,7 @@ def _build(build: Path, requirement: str) -> None:
 
 
 def _activate(build: Path, current: Path) -> None:
-    """The links are relative, because some platforms build a project in one directory and run it in another."""
+    # The links are relative, because some platforms build a project in one directory and run it in another.
     for name in LINKED_NAMES:
         if (build / name).exists() and not current.with_name(name).is_symlink():
             current.with_name(name).symlink_to(Path(current.name, name))

@@ -82,7 +82,7 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
 
 
 def _project_origin() -> str:
-    """A trusted origin that is not an allowed host is the last resort, because it may be a separate front end's."""
+    # A trusted origin that is not an allowed host is the last resort, because it may be a separate front end's.
     if settings.DEBUG:  # The settings may name the hosts of production.
         return _RUNSERVER_ORIGIN
     origins = [
@@ -107,7 +107,7 @@ def _proxied_url(node: NodeOptions) -> str:
 
 
 def _in_served_language(path: str) -> str:
-    """Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`."""
+    # Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`.
     root, code = get_script_prefix(), settings.LANGUAGE_CODE
     if path.startswith(f"{root}{code}/"):
         with suppress(LookupError):  # LANGUAGES has no such language, which Django's own check reports.

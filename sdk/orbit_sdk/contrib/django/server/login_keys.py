@@ -43,7 +43,7 @@ def node_keys(node: NodeOptions) -> list[str]:
 
 
 def development_keys() -> list[str]:
-    """This uses the server's own secret, because a SECRET_KEY for development is often public."""
+    """Derive a key from the development server's own secret, because a SECRET_KEY for development is often public."""
     return [_derive((development_folder() / SECRET_KEY_FILE).read_bytes(), application="")]
 
 

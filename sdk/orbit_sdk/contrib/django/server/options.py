@@ -68,7 +68,7 @@ class NodeOptions:
 
     @property
     def tokens(self) -> list[str]:
-        """Stored credentials depend on this derivation, so it cannot change."""
+        # Stored credentials depend on this derivation, so it cannot change.
         return [Secret(f"orbit_{_derive(key, f'token {self.name}')}") for key in self.secret_keys]
 
     @property
@@ -192,7 +192,7 @@ def _absolute(database_url: str) -> str:
 
 
 def _python(given: object) -> Path | None:
-    """Links are not followed, because the Python of a virtual environment is a link that leads out of it."""
+    # Links are not followed, because the Python of a virtual environment is a link that leads out of it.
     if given is None:
         return None
     text = os.fspath(given) if isinstance(given, os.PathLike) else given

@@ -27,7 +27,10 @@ class NoServerSource(Exception):
 
 @dataclass(frozen=True)
 class ServerSource:
-    """`url` has no password or token, and is empty for the package index."""
+    """A location that pip can install the server from.
+
+    `url` has no password or token, and is empty for the package index.
+    """
 
     url: str
     checkout: Path | None = None
@@ -61,7 +64,7 @@ def given_server_source(location: str) -> ServerSource:
 
 
 def server_extras(database: str, *others: str) -> str:
-    """`database` is a URL or a vendor, whose driver is an extra."""
+    """Return the extras as pip spells them: the driver for a database's URL or vendor, and `others`."""
     driver = _DRIVER_EXTRAS.get(database.strip().lower().partition(":")[0])
     names = sorted({name for name in (driver, *others) if name})
     return f"[{','.join(names)}]" if names else ""
@@ -114,7 +117,7 @@ def _at_url(url: str) -> ServerSource:
 
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
-    """In a repository or an archive of one, the server is in the parent of the SDK's folder."""
+    """Return the source in a repository or an archive of one, where the server is in the parent of the SDK's folder."""
     if not PurePosixPath(sdk_directory).name:
         raise NoServerSource(f"{url} contains only the SDK")
     parent = PurePosixPath(sdk_directory).parent
@@ -136,7 +139,10 @@ def _in_folder(folder: Path) -> ServerSource:
 
 
 def _without_credentials(url: str) -> str:
-    """The URL appears in messages and the process list. A user name is often a token, but SSH needs it."""
+    """Remove what may be secret, because the URL appears in messages, pip's log and the process list.
+
+    An SSH user name is kept: it is needed to connect. In other URLs the user name is often a token.
+    """
     parts = urlsplit(url)
     user = f"{parts.username}@" if parts.scheme == "ssh" and parts.username else ""
     host = parts.netloc.rpartition("@")[2]

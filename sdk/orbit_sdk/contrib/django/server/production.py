@@ -112,7 +112,10 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
 
 @contextmanager
 def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -> Iterator[Callable[[str], None]]:
-    """Restarting only the server would not help, because this process would give it the same password."""
+    """Yield the function to call if the database keeps refusing the server's login.
+
+    Restarting only the server would not help, because this process would give it the same password.
+    """
     name = repr(derived_database().alias) if node.is_derived else 'of NODE["DATABASE_URL"]'
     failure = ""
 
@@ -133,7 +136,7 @@ def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -
 
 @contextmanager
 def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
-    """The guard stops the worker gracefully, so the block itself raises nothing."""
+    # The guard stops the worker gracefully, so the block itself raises nothing.
     try:
         yield
     finally:

@@ -13,7 +13,10 @@ class MigrationProgress:
         self._quiet_until = 0.0
 
     def follow(self, line: str) -> None:
-        """Pass the server's heartbeat lines too, because they trigger a report that was held back."""
+        """Take one line from the server, and report the current migration if that is due.
+
+        Pass the server's heartbeat lines too, because they trigger a report that was held back.
+        """
         match line.split():
             case ["migrating", number, total, name]:
                 self._unreported = f"migrating Orbit's database: {number} of {total} ({name})"

@@ -43,7 +43,7 @@ def _hide_in_requests(secrets: list[Secret]) -> None:
     ]
 
     def hide_variables(environ: MutableMapping[str, object] | None = None, **kwargs: object) -> None:
-        """`runserver` and other servers copy the environment into `request.META`."""
+        """Hide the variables in `request.META`, into which `runserver` and other servers copy the environment."""
         for name in variables:
             if environ is not None and isinstance(environ.get(name), str):
                 environ[name] = Secret(environ[name])

@@ -1,6 +1,4 @@
-"""Converts the browser's request for the server, and the reply for the browser. Only listed headers and cookies
-pass.
-"""
+"""Converts the browser's request and the server's reply. Only the listed headers and cookies pass."""
 
 from collections.abc import AsyncIterator, Iterator
 from http.cookies import SimpleCookie
@@ -92,7 +90,7 @@ def _copy_cookies(request: HttpRequest, source: httpx2.Response, response: HttpR
 
 
 class _Download:
-    """If the server stops sending, the error aborts the response, so that it cannot look complete."""
+    """A streamed body. If the server stops sending, the error aborts the response, so that it cannot look complete."""
 
     def __init__(self, source: httpx2.Response) -> None:
         self._source = source

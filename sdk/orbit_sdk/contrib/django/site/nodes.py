@@ -45,7 +45,10 @@ class Unavailable(Exception):
 
 
 def send(alias: str | None, login: Login, request: Request, headers: dict[str, str]) -> Reply:
-    """After a failure, the next server is tried, unless that could repeat a change."""
+    """Sign the request, and return the first server's reply.
+
+    After a failure, the next server is tried, unless that could repeat a change.
+    """
     nodes, keys = _nodes_and_keys(alias)
     headers = {**headers, "Accept-Encoding": "identity", "User-Agent": USER_AGENT, HEADER: sign(login, request, keys)}
     deadline = time.monotonic() + RESPONSE_SECONDS
@@ -112,7 +115,7 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
 
 @cache
 def _tls_context(scheme: str) -> ssl.SSLContext:
-    """Plain HTTP gets a context without the trusted certificates, which are slow to load."""
+    # Plain HTTP gets a context without the trusted certificates, which are slow to load.
     return httpx2.create_ssl_context() if scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
@@ -140,7 +143,7 @@ def _receive(response: httpx2.Response, request: Request, address: str, deadline
 
 
 def _explain(status: int, result: str) -> str:
-    """`result` is the server's verdict on the login, and empty if it gave none."""
+    """Return advice for the user. `result` is the server's verdict on the login, and empty if it gave none."""
     if result == Refusal.UNTRUSTED:
         return _(
             "The node does not trust this project. Add the project's LOGIN_KEY to ORBIT_LOGIN_KEYS on the server. "

@@ -52,7 +52,7 @@ class Scope:
 
 
 class OutboxChangeList(ChangeList):
-    """The template shows `notice` and `notice_links` above the list."""
+    """Django's list, restricted to a scope. The template shows `notice` and `notice_links` above the list."""
 
     def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
         self._request = request
@@ -60,7 +60,7 @@ class OutboxChangeList(ChangeList):
         super().__init__(request, *args, **kwargs)
 
     def get_filters_params(self, params: Any = None) -> Any:
-        """Django would mistake this module's own parameters for field lookups."""
+        # Django would mistake this module's own parameters for field lookups.
         lookups = super().get_filters_params(params)
         return {name: value for name, value in lookups.items() if name not in (BEFORE, EVERYTHING, INSIDE_KEYS)}
 
@@ -207,7 +207,7 @@ def _is_small_outbox() -> bool:
 
 
 def _selected_ids(request: HttpRequest) -> list[int]:
-    """Ticked entries may have left the scope since they were shown."""
+    """Return the entries that the user has ticked for an action. They may have left the scope since."""
     # Django sets `select_across` if the action is for all matches, and not only for the ticked ones.
     if request.POST.get("select_across", "0") != "0":
         return []

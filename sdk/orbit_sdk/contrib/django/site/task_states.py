@@ -39,7 +39,10 @@ class TaskStatus:
 
 
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """This can raise OrbitError after it has yielded some statuses."""
+    """Yield the status of each task of these sent entries.
+
+    This can raise OrbitError after it has yielded some statuses.
+    """
     backends = orbit_backends()
     alias = alias_in(destination)  # It is empty for the main backend, which is the first.
     backend = backends.get(alias) if alias else next(iter(backends.values()), None)
@@ -69,7 +72,10 @@ def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
 
 
 def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """The API cannot list tasks by ID. So this lists those of the entries' period, and fetches the others singly."""
+    """Yield the statuses from the HTTP API.
+
+    The API cannot list tasks by ID. So this lists those of the entries' period, and fetches the others singly.
+    """
     deadline = time.monotonic() + READ_SECONDS
     missing_ids = dict.fromkeys(entry.task_id for entry in entries)
     if len(missing_ids) > 1:

@@ -76,7 +76,7 @@ def leave(request: HttpRequest, **captured: object) -> HttpResponse:
 
 
 def _point_to_server(request: HttpRequest) -> HttpResponse:
-    """Anyone can open this page, so it does not show the server's address."""
+    # Anyone can open this page, so it does not show the server's address.
     reason = _(
         "This page needs django.contrib.auth and its AuthenticationMiddleware. Without them, open /admin/ on Orbit's "
         "server. With NODE, the worker prints that address when it starts, and this command creates a user:"

@@ -42,7 +42,7 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """Each thread needs its own instance."""
+    """Claims due alerts from the server, mails them and confirms them. Each thread needs its own instance."""
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
         self.site_url = links.site_url(options, alias) or client.credentials.url
@@ -75,7 +75,10 @@ class AdminMail:
         return min(pause, PAUSE_SECONDS_MAX)
 
     def _send_refusals(self, refusals: Refusals) -> None:
-        """The server keeps no list of refusals, so the worker supplies this alert's text."""
+        """Mail a summary of the outbox's refusals, if the server says that one is due.
+
+        The server keeps no list of refusals, so the worker supplies this alert's text.
+        """
         if not refusals.has_entries:  # Only commands were refused, so there is no task to resend.
             advice, link = "The log of the relay has the details.", ""
         else:
@@ -95,13 +98,16 @@ class AdminMail:
         return self._client.call(post("/v1/alerts:claim", request, _read_alerts))
 
     def _link_of(self, alert: _Alert) -> str:
-        """The server's link is only a path unless it has an ORBIT_SITE_URL."""
+        # The server's link is only a path unless it has an ORBIT_SITE_URL.
         if self._has_given_url or alert.link.startswith("/"):
             return f"{self.site_url}/admin/{alert.link.rpartition('/admin/')[2]}"
         return alert.link
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
-        """A mail that takes longer than WAIT_SECONDS is confirmed at a later check."""
+        """Start to mail an alert, and wait up to WAIT_SECONDS.
+
+        A slower mail is confirmed at a later check.
+        """
         # Advice about the project's settings does not apply to a command, or to the server's own URL.
         is_own_link = link.startswith(("/", self.site_url))
         link_advice = self._link_advice if is_own_link else ""
@@ -121,7 +127,10 @@ class AdminMail:
 
 
 class _Sender(threading.Thread):
-    """Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping."""
+    """Sends one mail in a thread of its own.
+
+    Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping.
+    """
 
     def __init__(self, alert: _Alert, body: str) -> None:
         super().__init__(name="orbit-mail", daemon=True)

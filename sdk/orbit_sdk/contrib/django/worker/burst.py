@@ -55,8 +55,9 @@ class BurstOutbox:
         return self._awaits_last_tries()
 
     def _awaits_last_tries(self) -> bool:
-        """An entry no longer counts once a further failure has postponed it beyond the time that the first call
-        fixes.
+        """Return whether a command is undelivered, or a postponed entry has yet to get its last try.
+
+        An entry no longer counts once a further failure has postponed it beyond the time that the first call fixes.
         """
         now = timezone.now()
         if self._last_try_at is None:

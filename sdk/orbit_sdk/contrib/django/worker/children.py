@@ -18,7 +18,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 def _submission(
     task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """A task with the default priority inherits its parent's."""
+    """Build the submission of a child. A task with the default priority inherits its parent's."""
     # Building a result converts the arguments as `enqueue()` does.
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
     submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)

@@ -222,7 +222,7 @@ def _copied_arguments(result: OrbitTaskResult) -> Arguments:
 
 
 def _copy(value: Any) -> Any:
-    """For JSON data, this is several times faster than `deepcopy`."""
+    # For JSON data, this is several times faster than `deepcopy`.
     if value is None or isinstance(value, str | int | float):
         return value
     if type(value) is dict:
@@ -338,7 +338,7 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
 def _record_exception(
     result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
 ) -> None:
-    """`error` is what the task itself raised."""
+    """Give the result the state and the error that Orbit will store. `error` is what the task itself raised."""
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides what becomes of the task.
     if is_unknown(reported):

@@ -48,7 +48,10 @@ class FailedEntries:
             self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
-        """An entry counts as handled when the caller asks for the next one, so it is yielded again after an error."""
+        """Yield the watched entries that this process has not handled.
+
+        An entry counts as handled when the caller asks for the next one, so it is yielded again after an error.
+        """
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
@@ -68,9 +71,7 @@ class FailedEntries:
         return position is not None and entry.updated_at >= project_time(position)
 
     def advance(self) -> None:
-        """Call this once every yielded entry is followed up. To keep writes rare, a position moves only in large
-        steps.
-        """
+        """Move the positions, once every yielded entry is followed up. Large steps keep the writes rare."""
         new_position = self._searched_at - OVERLAP
         lagging_handlers = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]
         if lagging_handlers:

@@ -23,7 +23,7 @@ from orbit_sdk.tasks.follow_ups import ON_FAILURE, Cause
 
 
 class FailedTasks:
-    """`watched` returns the names of the tasks that have `on_failure`."""
+    """Handles the failures of the backend `alias`. `watched` returns the names of the tasks that have `on_failure`."""
 
     def __init__(
         self, client: OrbitClient, alias: str, watched: Callable[[], Collection[str]], follow: Callable[[Cause], bool]

@@ -21,7 +21,10 @@ IDLE_SECONDS = 1.0
 
 
 class FollowUps:
-    """`names_with(option)` is called repeatedly, because the worker may import more tasks."""
+    """Follows up the tasks of the backend `alias`, and those of `apps`.
+
+    `names_with(option)` is called repeatedly, because the worker may import more tasks.
+    """
 
     def __init__(
         self,

@@ -32,8 +32,9 @@ _log = logging.getLogger("orbit_sdk.settled")
 
 
 class Followers:
-    """Without `has_relay`, an entry might never leave the outbox, so only an App with `outbox=True` stores any
-    there.
+    """Enqueues the follow-up tasks of the backend `alias`, and of `apps`.
+
+    Without `has_relay`, an entry might never leave the outbox, so only an App with `outbox=True` stores any there.
     """
 
     def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:

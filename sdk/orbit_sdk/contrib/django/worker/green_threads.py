@@ -1,6 +1,4 @@
-"""Detects the monkey patches of gevent and eventlet, which can crash or block a worker without pointing to the
-cause.
-"""
+"""Detects the monkey patches of gevent and eventlet, which can crash or block a worker in obscure ways."""
 
 import sys
 
@@ -10,7 +8,7 @@ _QUERIES = {"gevent": ("gevent.monkey", "is_module_patched"), "eventlet": ("even
 
 
 def patching_notice() -> str:
-    """Some patches work, so none is refused."""
+    # Some patches work, so none is refused.
     for library, (module, function) in _QUERIES.items():
         is_patched = getattr(sys.modules.get(module), function, None)
         if is_patched is not None and any(map(is_patched, _MODULES)):

@@ -117,7 +117,7 @@ class _FinishedControl:
 def enqueue(
     backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
-    """A call that a workflow repeats gets its first result."""
+    """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
     backend.validate_task(task)
     results = _workflow_results.get()
     key = workflow_calls.next_key(task.module_path, (args, kwargs))
@@ -276,7 +276,7 @@ class _Publisher(ChildPublisher):
 
 
 def _waits_only_for_time(row: TaskRow) -> bool:
-    """A wait for a signal is never skipped."""
+    # A wait for a signal is never skipped.
     wait = row.wait or {}
     if row.state is not TaskState.SCHEDULED or "signals" in wait:
         return False

@@ -1,6 +1,4 @@
-"""Makes Django's ImmediateBackend and DummyBackend accept Orbit's options and typed arguments, for a project's
-tests.
-"""
+"""Makes Django's ImmediateBackend and DummyBackend accept Orbit's options and typed arguments, for tests."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar

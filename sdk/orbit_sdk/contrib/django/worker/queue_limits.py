@@ -14,7 +14,7 @@ _log = logging.getLogger("orbit_sdk.tasks")
 
 
 def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """This is safe to repeat, and to run in several processes."""
+    """Create or update each queue, and report what changes. This is safe to repeat, and to run in several processes."""
     queue_by_name: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:
@@ -32,7 +32,7 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
 
 
 def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """The limits of undeclared queues stay, because an operator may have set them."""
+    """Report the limits of queues that the project does not declare. They stay: an operator may have set them."""
     try:
         unlisted_queues = [
             queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared

@@ -13,7 +13,10 @@ from orbit_sdk.encoding.wire import Answer, get
 
 
 class RestoredEntries:
-    """This asks Orbit about its last recovery only once, so use a new instance for each batch."""
+    """Chooses restore tokens.
+
+    This asks Orbit about its last recovery only once, so use a new instance for each batch.
+    """
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client

@@ -33,7 +33,7 @@ def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSyn
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
-    """The schedules of the project's Apps belong to the first Orbit backend."""
+    # The schedules of the project's Apps belong to the first Orbit backend.
     timezone = settings.TIME_ZONE or "UTC"
     schedules: list[TaskPlan] = []
     for path, task in project.tasks.items():
@@ -75,7 +75,10 @@ def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stor
 
 
 def _source(project: ProjectTasks) -> str:
-    """The default name uses only the top-level package, so that `shop.settings.web` and `.worker` are one project."""
+    """Return the name that marks schedules in Orbit as this project's.
+
+    The default name uses only the top-level package, so that `shop.settings.web` and `.worker` are one project.
+    """
     package = (settings.SETTINGS_MODULE or "django").partition(".")[0]
     source = project.backend.options.get("SCHEDULE_SOURCE", f"{package}:{project.backend.alias}")
     return checked_name(source, "SCHEDULE_SOURCE")

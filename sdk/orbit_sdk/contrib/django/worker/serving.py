@@ -41,7 +41,10 @@ T = TypeVar("T")
 
 
 class ProjectService:
-    """`warn` receives messages for the operator. Close `client` after use."""
+    """Builds the worker and the background jobs for the backend `alias`, and connects to its Orbit.
+
+    `warn` receives messages for the operator. Close `client` after use.
+    """
 
     def __init__(self, alias: str, warn: Callable[[str], None], libraries: list[TaskLibrary] | None = None) -> None:
         self._alias = alias
@@ -55,7 +58,10 @@ class ProjectService:
         make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
-        """The backend converts Django's priorities for its POLICY option, whichever policy the namespace has."""
+        """Warn if the backend's POLICY option is not the namespace's policy.
+
+        The backend converts Django's priorities for that option, whichever policy the namespace has.
+        """
         credentials, assumed = self.client.credentials, self._tasks.backend.policy
         if credentials.policy in (None, assumed):
             return
@@ -95,7 +101,10 @@ class ProjectService:
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
-        """The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`."""
+        """Return the `Burst` that ends the command once no work is left.
+
+        The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`.
+        """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
         # `Burst` also does these between tasks.
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
@@ -124,7 +133,7 @@ class ProjectService:
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
     def may_relay(self) -> bool:
-        """Orbit would refuse the outbox's entries if the credential cannot submit tasks."""
+        # Orbit would refuse the outbox's entries if the credential cannot submit tasks.
         actions = self.client.credentials.actions  # empty if there is no credentials file
         if actions and "tasks:submit" not in actions:
             self._warn("this worker does not send the outbox, because its credential lacks tasks:submit")
@@ -134,7 +143,10 @@ class ProjectService:
     def create_worker(
         self, only_queues: Sequence[str], *, wait_seconds: float = math.inf, **options: Any
     ) -> ExtensibleWorker:
-        """This waits up to `wait_seconds` for Orbit, because a worker needs the ids of its queues."""
+        """Create a worker for `only_queues`, or for all queues if it is empty.
+
+        This waits up to `wait_seconds` for Orbit, because a worker needs the ids of its queues.
+        """
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
 
         def create() -> ExtensibleWorker:

@@ -75,7 +75,7 @@ class ProjectTasks:
         ]
 
     def _options_of(self, name: str, task: DjangoTask) -> TaskOptions:
-        """Options are cached, because an idle worker asks for those of every task each second."""
+        """Return a task's options from a cache, because an idle worker asks for those of every task each second."""
         if name not in self._options or self._options[name][0] is not task:
             self._options[name] = (task, options_of(task, self.backend))
         return self._options[name][1]
@@ -124,7 +124,10 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
 
 
 def project_task(row: rows.Task) -> DjangoTask | None:
-    """Any client can submit any handler name, so a module is imported only if the project's own outbox names it."""
+    """Return the Django task that `row` calls, or None.
+
+    Any client can submit any handler name, so a module is imported only if the project's own outbox names it.
+    """
     task = loaded_task(row.handler)
     if task is None and outbox_entry(row) is not None:
         try:

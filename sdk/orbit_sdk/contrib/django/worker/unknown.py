@@ -47,7 +47,10 @@ class UnknownTasks:
         return CHECK_SECONDS
 
     def _import_module_of(self, task_id: str) -> None:
-        """The job that enqueues `on_settled` tasks is idle until some imported task has that option."""
+        """Import the module that defines a task, if the task is the project's own.
+
+        The job that enqueues `on_settled` tasks is idle until some imported task has that option.
+        """
         project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:

@@ -93,7 +93,10 @@ class UnservedTasks:
         return CHECK_SECONDS
 
     def check_all(self) -> None:
-        """For `--burst`. This does not wait for a connection, because a supervisor's worker object never has one."""
+        """Examine the whole backlog, for `--burst`.
+
+        Unlike `check`, it does not wait for the worker to connect, because a supervisor's worker object never does.
+        """
         self._check_next()
         while self._backlog is not None:
             self._check_next()
@@ -101,7 +104,10 @@ class UnservedTasks:
         self._adopt_active_library_queues()
 
     def _adopt_active_library_queues(self) -> None:
-        """The backlog does not show such a queue if another process has taken its READY tasks."""
+        """Make the worker serve each queue in which a library has running or postponed tasks.
+
+        The backlog does not show such a queue if another process has taken its READY tasks.
+        """
         for library in self._libraries.values():
             for queue_id in library.active_queue_ids(self._client):
                 if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
@@ -133,7 +139,7 @@ class UnservedTasks:
         return tasks
 
     def _may_find_any(self) -> bool:
-        """This is much cheaper than listing the tasks."""
+        # This is much cheaper than listing the tasks.
         return any(self._is_unserved(*kind) for kind in self._ready_kinds())
 
     def _ready_kinds(self) -> Iterator[_Kind]:
@@ -186,7 +192,7 @@ class UnservedTasks:
             _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice, removal)
 
     def _is_own_child(self, row: Task) -> bool:
-        """A parent submits its children directly, so no outbox entry shows that they are the project's own."""
+        # A parent submits its children directly, so no outbox entry shows that they are the project's own.
         if row.parent_task_id is None or not is_payload(row.payload) or loaded_task(row.handler) is None:
             return False
         try:
@@ -218,7 +224,10 @@ class UnservedTasks:
         _log.warning(message, row.handler, queue)
 
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
-        """A task normally belongs to its declared backend. If only others accept the queue, any of them may run it."""
+        """Return whether this worker's backend should run the task, among the aliases that share this Orbit.
+
+        A task normally belongs to its declared backend. If only others accept the queue, any of them may run it.
+        """
         accepting = []  # A backend that lists no queues accepts all.
         for alias, backend in orbit_backends().items():
             shares_orbit = destination_of(alias) == destination_of(self._alias)

@@ -57,7 +57,7 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
 
 @lru_cache(maxsize=256)
 def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseException]:
-    """The real class's constructor or message may need other data."""
+    """Return a plain class with the name of a real one, whose constructor or message may need other data."""
     base = ExceptionGroup if is_group else Exception
     # The mark keeps a recorded exception from being rebuilt in this class instead of the real one.
     attributes = {"__module__": module, "__qualname__": name, "_orbit_stand_in": True}
@@ -79,5 +79,8 @@ def _without_variables(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _empty() -> Iterator[None]:
-    """Until a generator starts, its frame has no caller, through which a log handler could reach variables."""
+    """Supply the code of the copied frames.
+
+    Until a generator starts, its frame has no caller, through which a log handler could reach variables.
+    """
     yield

@@ -22,7 +22,7 @@ def install() -> None:
 
 
 class _MaskedRecords:
-    """Unlike a filter, a factory of records covers every logger and handler."""
+    """A factory of log records that masks them. Unlike a filter, it covers every logger and handler."""
 
     def __init__(self) -> None:
         self._create = logging.getLogRecordFactory()
@@ -51,7 +51,7 @@ def _message_of(record: logging.LogRecord) -> str:
 
 
 def _wrap_processors(structlog: Any) -> None:
-    """Cached loggers share the list, and other threads may be reading it, so it keeps its identity and its length."""
+    # Cached loggers share the list, and other threads may be reading it, so it keeps its identity and its length.
     processors = structlog.get_config()["processors"]
     if not isinstance(processors, list):
         processors = list(processors)
@@ -64,7 +64,10 @@ def _wrap_processors(structlog: Any) -> None:
 
 @dataclass(frozen=True)
 class _MaskedProcessor:
-    """Any processor may read the exception or add values, so the first masks the one, and the renderer the others."""
+    """Masks a structlog event before the processor that it wraps.
+
+    Any processor may read the exception or add values, so the exception is masked first, and the values last.
+    """
 
     process: Callable[[Any, str, Any], Any]
     is_renderer: bool

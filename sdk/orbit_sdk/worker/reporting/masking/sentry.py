@@ -52,7 +52,10 @@ def _wrap(*names: str) -> None:
 
 @dataclass(frozen=True)
 class _Hook:
-    """The program's `own` hook runs before the masking, because it may add sensitive data from the exception."""
+    """Masks an item before Sentry sends it.
+
+    The program's `own` hook runs before the masking, because it may add sensitive data from the exception.
+    """
 
     own: Callable[[Item, Item], Item | None] | None
     options: Mapping[str, Any] = field(repr=False, compare=False)
@@ -81,12 +84,15 @@ class _Hook:
         return _masked_item(item, mask)
 
     def _is_ignored(self, error: BaseException) -> bool:
-        """Sentry has checked `ignore_errors` against the masked copy, which matches only by name."""
+        # Sentry has checked `ignore_errors` against the masked copy, which matches only by name.
         return any(not isinstance(kind, str) and isinstance(error, kind) for kind in self.options["ignore_errors"])
 
 
 def _drop_variables(item: Item, *, only_orbits: bool) -> None:
-    """With `only_orbits`, the program's values stay. Orbit's frames and queries can contain any task's payload."""
+    """Remove local variables, SQL parameters and Celery's arguments from an item.
+
+    With `only_orbits`, the program's values stay. Orbit's frames and queries can contain any task's payload.
+    """
     for frame in _frames_in(item):
         if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
             frame.pop("vars", None)

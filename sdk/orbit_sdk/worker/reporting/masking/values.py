@@ -23,7 +23,10 @@ _ATTACHED = "_orbit_mask"
 
 
 class Mask:
-    """Without `in_logging`, a mask applies only where the SDK calls it, and not to log records or Sentry."""
+    """Replaces the values of one task's arguments with `***` in any text with which it is called.
+
+    Without `in_logging`, a mask applies only where the SDK calls it, and not to log records or Sentry.
+    """
 
     def __init__(self, payload: object, *, in_logging: bool = True) -> None:
         self.in_logging = in_logging
@@ -34,7 +37,7 @@ class Mask:
         vars(self).pop("_forms", None)
 
     def __call__(self, text: str) -> str:
-        """A short value is masked only as a whole word: 123 is not masked in 41235."""
+        """Return the masked text. A short value is masked only as a whole word: 123 is not masked in 41235."""
         for form in self._forms:
             if len(form) >= _DISTINCT_LENGTH:
                 text = text.replace(form, MASK)
@@ -93,7 +96,7 @@ def _secret_part(payload: object) -> object:
 
 
 def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
-    """Celery's arguments can be any objects, and can contain themselves."""
+    # Celery's arguments can be any objects, and can contain themselves.
     if id(value) in within or isinstance(value, bool | None):
         return
     if isinstance(value, dict):

@@ -37,10 +37,7 @@ def entry(
     revision_after: int | None = None,
     data: dict[str, Any] | None = None,
 ) -> tuple[Any, ...]:
-    """Returns one row in the order of `AUDIT_COLUMNS`, for a caller that inserts it itself.
-
-    `data` says what changed. It must contain no payloads and no secrets.
-    """
+    """Returns a row of `AUDIT_COLUMNS`. `data` must contain no payloads and no secrets."""
     return (
         ids.new_id(tx.now_us), namespace_id, actor.kind.value, actor.name, action, object_type, object_id,
         actor.request_id, reason, revision_before, revision_after,

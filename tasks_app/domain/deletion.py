@@ -29,10 +29,9 @@ def delete_plan(
     reason: str | None = None,
     first: Callable[[Tx], None] = lambda tx: None,
 ) -> None:
-    """Stops a plan permanently and frees its name. Tasks that it has submitted are not affected. Idempotent.
+    """Stops a plan permanently and frees its name. Idempotent.
 
-    Raises NotFound, PermissionDenied, and FailedPrecondition if a running worker would create the plan again. `first`
-    runs in the transaction before any lock, and prevents the deletion if it raises.
+    `first` runs in the transaction before any lock, and prevents the deletion if it raises.
     """
 
     def run(tx: Tx) -> None:
@@ -58,7 +57,7 @@ def _is_declared_by_running_worker(tx: Tx, plan: Plan) -> bool:
 
 
 def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: str | None = None) -> Queue:
-    """Deletes a queue that nothing uses. Idempotent. Raises NotFound, PermissionDenied and FailedPrecondition."""
+    """Deletes a queue that nothing uses. Idempotent."""
     # This check needs no lock: a worker that connects later only finds no tasks in the queue.
     has_worker = wait_reasons.has_worker(principal.namespace_id, queue_id)
 

@@ -220,7 +220,6 @@ class Delivery:
         return answers
 
     def _subjects(self, rows: dict[int, _Command]) -> dict[int, str]:
-        """Returns what each row concerns: the ID of its task, if that exists, or the reference of its schedule."""
         named = {index: row.task_id for index, row in rows.items() if not isinstance(row, _Schedule)}
         ids = set(with_ids(Task, set(named.values())).values_list("pk", flat=True))
         resolved = {name: references.resolve(self.principal.namespace_id, name) for name in set(named.values()) - ids}
@@ -244,7 +243,7 @@ class Delivery:
         return answers
 
     def _signal(self, task_id: str, row: _Signal) -> Answer:
-        """Sends a signal. Its idempotency key depends only on the task and the name, so a repeat changes nothing."""
+        """The idempotency key depends only on the task and the name, so a repeat changes nothing."""
         self.principal.require(Action.TASKS_SIGNAL)
         name, payload = row.name, str(row.payload, "utf-8")
         key = f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
@@ -255,7 +254,6 @@ class Delivery:
         return Answer(Status.DONE)
 
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
-        """Sets the schedule if the row has a task, and deletes those that it lists, unless a later change was made."""
         principal, task = self.principal, text_of(row.task)
         names = {row.name, *row.deleted}  # Not the reference, which equally named schedules of other tasks share.
         require_latest = partial(positions.advance, principal.namespace_id, names, row.position_in(outbox))

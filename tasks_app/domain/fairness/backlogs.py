@@ -1,10 +1,8 @@
 """Keeps `orbit_key_backlog` in sync with the tasks, and enforces the limits of keys.
 
 Under the queue's lock, each transaction sees the tasks of all earlier ones. Limits are therefore exact, and a row is
-never deleted while its group has a claimable task.
-
-Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash is corrected by the next
-submit for its key, or by maintenance.
+never deleted while its group has a claimable task. A row that a crash has left stale is corrected by the next submit
+for its key, or by maintenance.
 """
 
 from collections import defaultdict
@@ -64,10 +62,10 @@ class _Snapshot(NamedTuple):
 def recompute(
     tx: Tx, changes: KeyChanges, *, task_writes: Sequence[Query] = (), also_lock: Collection[str] = ()
 ) -> tuple[list[int], list[Query]]:
-    """Runs `task_writes` and locks the queues, in one round trip. Raises KeyLimit.
+    """Runs `task_writes` and locks the queues, in one round trip.
 
-    Returns the row counts of `task_writes`, and the statements that update the keys. `also_lock` names the other
-    queues whose rows the transaction is going to update, so that all are locked in id order.
+    Returns the row counts of `task_writes`, and the statements that update the keys. `also_lock` names the other queues
+    whose rows the transaction is going to update, so that all are locked in id order.
     """
     if not changes:
         return tx.script(task_writes), []
@@ -88,10 +86,7 @@ def is_out_of_date(tx: Tx, changes: KeyChanges) -> bool:
 
 
 def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
-    """Builds the rows of keys whose tasks were written without a ledger, as in a change of the namespace's policy.
-
-    It reads all ready tasks of the keys.
-    """
+    """Builds the rows of keys whose tasks were written without a ledger, as in a change of the namespace's policy."""
     changes = KeyChanges()
     changes.note_new_task(queue_id)
     for key in keys:
@@ -244,10 +239,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
 
 
 def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
-    """Checks the transaction's claims and starts against a key's limits, and returns the gate with the starts spent.
-
-    The gate's counts already include the claimed tasks.
-    """
+    """Returns the gate with the transaction's starts spent. Its counts already include the claimed tasks."""
     budget = gate.budget
     if change.starts and budget is not None:
         level = budget.level_now(now_us) - change.starts * budget.per_us

@@ -1,12 +1,10 @@
 """Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
-Claiming or ending such tasks changes only the order of the keys, which can be written a little later. After the commit,
-the changes wait in `unwritten`, where this server's claims see them, until `upkeep/key_ranks.py` writes them. This
-applies only while several servers share the queue, so that each has a count part in it.
+That changes only the order of the keys, which a job can write a little later. Until then, this server's claims see the
+changes in `unwritten`. This applies only while the queue has count parts.
 
-Another transaction may be setting a limit at the same time, and locks all count parts to do so. `apply` locks this
-server's part before it checks for limits. If the other transaction came first, the check sees the new limit. Otherwise
-the other transaction waits, and then counts these tasks against its limit.
+A transaction that sets a limit locks all count parts, and `apply` locks this server's part before it checks for limits.
+So either the check sees the new limit, or the other transaction waits and then counts these tasks against it.
 """
 
 import threading
@@ -69,7 +67,7 @@ def applies_to(queue_id: str) -> bool:
 
 
 def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> bool:
-    """Returns whether the changes can be deferred. `locked_parts` names the queues whose parts will be written."""
+    """`locked_parts` names the queues whose parts the transaction will write."""
     for queue_id, queue in changes.queues.items():
         if not applies_to(queue_id):
             return False
@@ -93,10 +91,9 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Defers the changes: checks that the keys have no limits, and adds the changes to `unwritten` on commit.
+    """Runs `after`, which must lock this server's count parts, and returns its row counts.
 
-    The check comes after the statements in `after`, which must lock this server's count parts. Returns their row
-    counts. Raises Restart if a changed key turns out to have a limit or a pause.
+    Raises Restart if a changed key then turns out to have a limit or a pause.
     """
     row_counts, (rows,) = tx.script_then_queries(after, [_limits_query(tx, changes)])
     limited = [queue_id for queue_id, _, is_affected in rows if is_affected]

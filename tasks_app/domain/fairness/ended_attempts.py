@@ -1,7 +1,7 @@
-"""Updates the ranking of fairness keys in a transaction that only ends attempts. It is a shortcut for `backlogs.py`.
+"""Updates the ranking of fairness keys in a transaction that only ends attempts.
 
-Ending an attempt lowers a share, and adds and removes no rows. Most keys have no settings, so one statement lowers
-their shares without reading them. Keys with a weight or limits are read and recomputed, because they may open again.
+Most keys have no settings, so one statement lowers their shares without reading them. Keys with a weight or limits are
+read and recomputed, because they may open again.
 """
 
 from collections.abc import Mapping, Sequence

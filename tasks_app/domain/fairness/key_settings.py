@@ -1,7 +1,6 @@
 """Writes the settings of fairness keys: their weight, limits and pause.
 
-Whenever settings change, the keys that they may have closed must be reopened. The callers in `tenants/` lock the
-queue's row first, and publish LIMITS_CHANGED afterwards.
+The caller locks the queue's row first, and publishes LIMITS_CHANGED afterwards.
 """
 
 import logging
@@ -27,10 +26,7 @@ _IS_RESTRICTED = Q(paused=True) | Q(max_running__isnull=False) | Q(start_rate_st
 
 
 def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
-    """Replaces the key's settings. They also apply to the tasks that are already queued.
-
-    A changed rate keeps the remaining starts, so that changing it back and forth does not refill the bucket.
-    """
+    """Replaces the key's settings. They also apply to the tasks that are already queued."""
     # A transaction that found the key without limits locks only its count part, not the queue. Wait for such
     # transactions to end, so that the new limits count the tasks that they claim.
     count_parts.wait_for_writers(tx, queue_id)
@@ -93,10 +89,7 @@ def _lock_and_reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
 
 
 def _reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
-    """Reopens the closed keys in the batch that follows `after`. Returns the last key that it read, if more may follow.
-
-    It paginates by key, because claims close some of the reopened keys again between two batches.
-    """
+    """Returns the last key if more may follow. It pages by key, because claims close keys again between batches."""
     table = f"orbit_key_backlog{backlogs.by_key_index(tx)}"
     rows = tx.rows(
         f"SELECT fairness_key, opens_at FROM {table} WHERE queue_id = %s AND fairness_key > %s"

@@ -15,7 +15,6 @@ _COLUMNS = ("queue_id", "fairness_key", "weight", "paused", "tokens", "tokens_at
 
 
 def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) -> list[Query]:
-    """Returns the statements that store the budgets. A row without settings expires when its bucket is full again."""
     if not budgets:
         return []
     default_weight, is_paused = 1, False
@@ -34,7 +33,7 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
 
 
 def tokens_of(budget: StartBudget, now_us: int) -> int:
-    """Returns the remaining starts in the unit of the `tokens` column, rounded down so as not to exceed the rate."""
+    """Rounds down, so as not to exceed the rate."""
     return budget.level_now(now_us) * TOKENS_PER_START // budget.per_us
 
 

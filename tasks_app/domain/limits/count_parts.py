@@ -72,7 +72,7 @@ this_process = ProcessParts()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
-    """Returns the statement that adds changes of the counts to a part. It matches no row if the part is closed."""
+    """The statement matches no row if the part is closed."""
     sql = (
         "UPDATE orbit_count_part SET unfinished = unfinished + %s, running = running + %s"
         " WHERE queue_id = %s AND writer = %s"
@@ -110,7 +110,6 @@ def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def refresh_own_parts(queue_ids: Collection[str]) -> None:
-    """Corrects `this_process.parts` for these queues. Where a queue has parts, this process gets one too."""
     _forget_own_parts(queue_ids)
     run_idempotent_transaction(lambda tx: _add_own_parts(tx, with_parts(lock_queues(tx, queue_ids))))
 

@@ -81,10 +81,7 @@ def totals_by_queue(queues: LockedQueues, parts: Sequence[LockedPart]) -> dict[s
 def store_statements(
     tx: Tx, queues: LockedQueues, totals: Mapping[str, Counts], *, folded_at: int | None
 ) -> list[Query]:
-    """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much.
-
-    `folded_at` becomes each queue's `parts_folded_at`. None marks the queues as having no parts any more.
-    """
+    """Sets the queues' counts and adjusts their applications'. `folded_at=None` marks them as having no parts."""
     application_changes: dict[str, Counts] = {}
     for queue_id, total in totals.items():
         application_id, _, stored = queues[queue_id]

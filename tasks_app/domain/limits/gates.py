@@ -1,7 +1,7 @@
 """Decides whether a queue or an application may run another task.
 
-Gates are read without locks, so they may be out of date. The counters' updates in `quotas.py` make the final decision.
-A count with a limit is never split into count parts, so the column `running` has all of it.
+Gates are read without locks, so the guarded updates of the counters make the final decision. A count with a limit is
+never split into count parts, so the column `running` has all of it.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,6 @@
 """Decides whether a fairness key may run another task.
 
-Gates are read without locks. `fairness/backlogs.py` reads them again while the queue's row is locked, and makes the
-final decision for keys with limits.
+Gates are read without locks. The ledger's flush reads them again under the queue's lock, and makes the final decision.
 """
 
 from collections.abc import Collection, Mapping, Sequence

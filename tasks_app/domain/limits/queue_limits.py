@@ -26,7 +26,7 @@ class QueueLimits(NamedTuple):
 
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
-    """Selects the limits of these queues. A queue has one row for each paused handler, and at least one."""
+    """A queue has one row for each paused handler, and at least one."""
     where = f"q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
     return f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}", [*queue_ids, namespace_id]
 

@@ -36,10 +36,10 @@ def counter_statements(
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
     The function raises QueueFull, ApplicationFull, RunningLimit or Restart. Only increments are checked against a
-    limit, so lowering one does not affect admitted tasks.
+    limit.
 
-    `parts` has this process's parts in the `queues`, in ID order, which take the deltas instead of the queues' rows. A
-    part is written even if its delta is zero, because `fairness/deferred.py` relies on the part's lock.
+    `parts` are this process's parts in ID order, which take the deltas instead of the queues' rows. A part is written
+    even if its delta is zero, because deferred changes of fairness keys rely on its lock.
     """
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
@@ -85,7 +85,6 @@ def _application_row_changes(
 
 
 def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
-    """The update matches no row if an increment would exceed its limit, or if the queue has parts."""
     changes = []
     guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""
     params: list[Any] = []
@@ -115,9 +114,9 @@ def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
 
 
 def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
-    """Returns the exception for a change that a limit has refused. `full` is the one for `max_unfinished`.
+    """Returns `full()` only if the refusal must come from `max_unfinished`.
 
-    Both counters rise if a transaction accepts a task and claims it at once. Either limit may then have refused.
+    Both counters rise if a transaction accepts a task and claims it at once, so either limit may have refused.
     RunningLimit makes the caller repeat the transaction without the claim, which shows whether the task fits.
     """
     only_unfinished_rises = change.unfinished > 0 and change.running <= 0
@@ -126,10 +125,9 @@ def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
 
 @dataclass(frozen=True, slots=True)
 class StartBudget:
-    """A token bucket that enforces a start rate. It has room for `starts` starts, and refills evenly over `per_us`.
+    """A token bucket that has room for `starts` starts, and refills evenly over `per_us`.
 
-    `level` is its content at the time `level_at`. To keep the level an integer, one start counts as `per_us` units. A
-    full bucket thus has `starts * per_us` units, and each microsecond adds `starts` units.
+    `level` is its content at the time `level_at`. To keep it an integer, one start counts as `per_us` units.
     """
 
     starts: int
@@ -157,10 +155,10 @@ class StartBudget:
 
 
 def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
-    """Returns the columns for the settings of a queue or an application. `budget` is its current start budget.
+    """Returns the columns for the settings of a queue or an application, whose current start budget is `budget`.
 
-    `start_rate` is (starts, per_ms) or None. The first rate begins with a full bucket. A changed rate keeps the
-    remaining starts, so that changing it back and forth does not refill the bucket.
+    The first rate begins with a full bucket. A changed rate keeps the remaining starts, so that changing it back and
+    forth does not refill the bucket.
     """
     columns = dict(settings)
     if "start_rate" in columns:

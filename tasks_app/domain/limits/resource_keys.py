@@ -95,7 +95,6 @@ def _update_lanes(tx: Tx, resource_ref: int, groups: set[Group], *, held_change:
 
 
 def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
-    """Reassigns the lanes of all waiters of a key: after some were skipped, or the namespace's limit was changed."""
     held, limit = _lock_key(tx, resource_ref)
     free = max(0, limit - held)
     _hide_excess_waiters(tx, resource_ref, free)
@@ -191,7 +190,6 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
 
 
 def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) -> _Moved:
-    """Makes the first `free` waiters of each group KEYED and the others HELD. Returns those that it made KEYED."""
     opened: list[Opened] = []
     is_complete = True
     for queue_id, handler_ref in sorted(groups):

@@ -167,7 +167,6 @@ def confirm(
 
 
 def _operator_columns(operator: Operator) -> dict[str, str | None]:
-    """Returns the columns from which `bulk_runner.py` works out the operator's permissions before each step."""
     application_id = None
     if operator.project_role and operator.application_ids:
         application_id = min(operator.application_ids)
@@ -247,7 +246,7 @@ def _items(part: BulkOperation) -> list[_Item]:
 def results_of(
     progress: Progress, *, only_refused: bool = False, offset: int = 0, limit: int = SELECTED_MAX
 ) -> dict[str, Result | None]:
-    """Returns results by task ID, in the order of the selection. A task that has not been tried has None."""
+    """A task that has not been tried has the result None."""
     page: list[tuple[str, Result | None]] = []
     for part in progress.parts:
         size = part.refused if only_refused else part.selected
@@ -262,7 +261,7 @@ def results_of(
 
 
 def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
-    """Applies the action to the remaining tasks, in order, until `is_over`. Raises the same errors as `get`.
+    """Applies the action to the remaining tasks, in order, until `is_over`.
 
     A rejection is stored as the result of its task. If the database is unavailable, the run stops.
     """
@@ -366,7 +365,7 @@ def _stored(part: BulkOperation, result: bulk_actions.Result) -> Result:
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:
-    """Adds a batch's results to a part. The first result of a task is kept, so that two concurrent runs agree."""
+    """The first result of a task is kept, so that two concurrent runs agree."""
 
     def run(tx: Tx) -> None:
         row = BulkOperation.objects.filter(pk=part_id)

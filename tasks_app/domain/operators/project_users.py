@@ -19,7 +19,7 @@ _SERVER_RIGHTS: Final = frozenset({Right.CREATE_TENANTS.value, Right.SET_APPLICA
 
 
 def admit(application_name: str, login: Login) -> Operator:
-    """Returns the operator for one request, whose `login` the project has vouched for. Raises LoginRefused.
+    """Returns the operator for one request, whose `login` the project has vouched for.
 
     It also updates the role in the user's running bulk operations, because the server learns of a change only here.
     """

@@ -82,7 +82,6 @@ def allowed(operator: Operator, right: Right, target: Any) -> Principal:
 
 
 def require_own_namespace(operator: Operator, namespace_id: str, message: str) -> None:
-    """Raises NotFound with `message`, as if another tenant's namespace did not exist."""
     tenants = operator.application_ids
     if tenants is not None and not Namespace.objects.filter(pk=namespace_id, application_id__in=tenants).exists():
         raise errors.NotFound(message)
@@ -123,9 +122,7 @@ def restrict_to_applications(user_id: int, user_name: str, application_ids: froz
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
-    """Sets the quotas of an application, which the operator last saw as `seen`.
-
-    Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision.
+    """An application has no revision, so RevisionConflict is raised if its quotas are no longer those of `seen`.
 
     Quotas protect tenants from each other, so an operator who is restricted to applications gets PermissionDenied.
     """
@@ -149,10 +146,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
 
 
 def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any) -> IssuedCredential:
-    """Issues a credential; `options` are arguments of `issue_credential`.
-
-    `key` becomes the credential's id, so that a form sent twice issues one. The second time raises AlreadyExists.
-    """
+    """`key` becomes the credential's id, so that a form that is sent twice raises AlreadyExists the second time."""
     allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
     if not is_id(key):
         raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")

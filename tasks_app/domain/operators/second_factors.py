@@ -1,7 +1,7 @@
 """Second factors of admin users: codes of an authenticator app, and spare codes.
 
-They are optional, and managed by `manage.py orbit_operator`. The login form, the only way in, asks for the code.
-django-otp keeps the secrets, refuses a code that was used, and slows down guessing.
+The login form, the only way in, asks for the code. django-otp keeps the secrets, refuses a code that was used, and
+slows down guessing.
 """
 
 from typing import Any, Final

@@ -50,8 +50,8 @@ def set_by_name(
 ) -> Plan:
     """Creates the plan, or replaces its definition and keeps its pause. Idempotent.
 
-    `own_options` names the members of its task that do not follow the code (see `refreshing.py`). `first` runs in the
-    transaction before any lock, and prevents the change if it raises.
+    `own_options` names the members of its task that do not follow the code. `first` runs in the transaction before any
+    lock, and prevents the change if it raises.
     """
     own_text = None if own_options is None else json.dumps(sorted(own_options))
 
@@ -107,8 +107,7 @@ def replace_definition(
 ) -> None:
     """Activates the definition on a locked plan, unless it is active already.
 
-    `before` is the active definition, or None if it cannot be parsed. A plan that its source has removed starts
-    again, and no longer belongs to that source.
+    A plan that its source has removed starts again, and no longer belongs to that source.
     """
     has_other_own_options = own_options is not None and own_options != plan.own_options
     if plan.removed or before is None or before.raw != definition.raw or has_other_own_options:

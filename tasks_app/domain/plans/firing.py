@@ -128,7 +128,6 @@ def fire_plan(plan_id: str) -> None:
 
 
 def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, restored_at: int) -> None:
-    """Fires the times that were due by `until`, as tasks that may have run before a restore. Raises Unavailable."""
     overdue = Plan.objects.filter(pk=plan.pk, active_version=plan.active_version, next_fire_at__lte=until)
     while (next_fire_at := overdue.values_list("next_fire_at", flat=True).first()) is not None:
         times = from_datetime(plan.activated_at), from_datetime(next_fire_at)
@@ -212,8 +211,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
     """Submits the task for the fire time `at`. Returns None if the task already existed.
 
-    `then` is given if this is the plan's only due time, and the task's transaction then also advances the plan. Raises
-    _Superseded, or Unavailable if the outcome is unknown.
+    `then` is given if this is the plan's only due time, and the task's transaction then also advances the plan.
     """
     request = plan.definition.task
     submission = Submission(
@@ -302,8 +300,8 @@ def trigger(
 ) -> Accepted:
     """Fires the active version, even if the plan is paused or has an unfinished task. A unique key still applies.
 
-    Returns and raises like a submission, and raises NotFound for the plan. The idempotency key applies to the plan
-    regardless of the active version, so a repeated request returns the same receipt.
+    The idempotency key applies to the plan regardless of the active version, so a repeated request returns the same
+    receipt.
     """
     for _ in range(_TRIES_MAX):
         plan, definition = find_active(principal, plan_id)

@@ -85,7 +85,7 @@ def insert(
     note: str | None = None,
     own_options: str | None = None,
 ) -> Plan:
-    """Inserts a plan with a valid definition and a free name. The namespace must be locked."""
+    """The definition must be valid, the name free and the namespace locked."""
     if not paused:
         require_below_plan_limit(caller.namespace_id, max_plans)
     _require_below_paused_limit(caller.namespace_id, max_plans)
@@ -129,10 +129,7 @@ def next_version(plan: Plan) -> int:
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
-    """Activates a version; its intervals count from now. Does nothing if it is active already.
-
-    Raises NotFound (plan or version), PermissionDenied, RevisionConflict.
-    """
+    """Activates a version; its intervals count from now. Does nothing if it is active already."""
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -285,10 +282,7 @@ def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> Non
 
 
 def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:
-    """Returns the first fire time after `now_us`, or None. Intervals count from `anchor`.
-
-    Raises FailedPrecondition for a stored schedule that is invalid on this node.
-    """
+    """Returns the first fire time after `now_us`, or None. Intervals count from `anchor`."""
     try:
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
@@ -314,8 +308,7 @@ def _audit(tx: Tx, actor: Actor, action: str, plan: Plan, **entry: Any) -> None:
 def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
     """Returns a plan and its active definition, which is None if it cannot be parsed.
 
-    Raises NotFound, and PermissionDenied if the plan's queue is outside the scope. A deleted plan can be read, but
-    locking it for a change raises NotFound.
+    A deleted plan can be read, but locking it for a change raises NotFound.
     """
     rows = Plan.objects.filter(plan_id=plan_id, namespace_id=principal.namespace_id)
     plan = first_or_not_found(rows.select_for_update() if lock else rows, "no such plan")
@@ -403,11 +396,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
 def _page[View, Position: (str, int)](
     queryset: QuerySet[Any], column: str, read: Callable[[Any], View | None], *, limit: int, after: Position
 ) -> tuple[list[View], Position | None]:
-    """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
-
-    Definitions can be large, so a page ends once it has read `PLAN_PAGE_BYTES_MAX` bytes or `PLAN_PAGE_ROWS_MAX` rows,
-    even if it is still empty.
-    """
+    """Definitions can be large, so a page also ends at a limit of bytes or rows read, even if it is still empty."""
     items: list[View] = []
     bytes_read = rows_read = 0
     last = after

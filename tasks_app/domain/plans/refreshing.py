@@ -1,13 +1,11 @@
 """Gives the plans that were set at run time the options that their tasks have in the current code.
 
-An option can be a function of the plan's arguments, so only a worker can compute it. A sync therefore hands a worker
-some plans (`to_refresh`), and the worker's next sync brings their options (`refresh`). The newest worker of a source
-does this for each plan, and again whenever the plan's definition is replaced.
+An option can be a function of the plan's arguments, so only a worker can compute it. A sync therefore hands the
+source's newest worker some plans (`to_refresh`), and its next sync brings their options (`refresh`). The caller holds
+the lock on the namespace's row.
 
 A plan's *own* options are those that its caller chose, and they stay. If the caller has not named them, they are the
 ones in which the plan differs from the code when it is first refreshed.
-
-The caller holds the lock on the namespace's row.
 """
 
 import json

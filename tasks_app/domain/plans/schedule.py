@@ -142,10 +142,7 @@ class Due:
 
 
 def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
-    """Returns what is due at `now_us` for a plan whose next fire time is `next_fire_at`.
-
-    A fire time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule.
-    """
+    """A fire time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule."""
     times: list[int] = []
     following: int | None = None
     for at in itertools.chain([next_fire_at], timing.schedule.times_after(next_fire_at, anchor=anchor)):

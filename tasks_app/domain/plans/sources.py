@@ -21,10 +21,7 @@ UNUSED_SETS_KEPT: Final = 1_000  # of a namespace
 
 
 def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str) -> bool:
-    """Records that the worker is running with the set whose hash is `digest`. Returns whether that set is in effect.
-
-    Raises FailedPrecondition if the namespace has too many workers.
-    """
+    """Records that the worker is running with the set whose hash is `digest`. Returns whether that set is in effect."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     plan_set, is_new = PlanSet.objects.get_or_create(
         namespace_id=namespace_id, source=source, digest=digest, defaults={"created_at": to_datetime(tx.now_us)}

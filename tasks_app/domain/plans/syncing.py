@@ -26,10 +26,9 @@ ALIASES_MAX: Final = 10_000  # in one set
 
 @dataclass(slots=True)
 class Synced:
-    """What a sync did. The lists hold plan names, except for the plans whose options the worker must compute.
+    """The result of a sync.
 
-    `in_effect` says whether the worker's set was applied. `conflicts` are the declared plans that were left out,
-    because another source or a plan that was set at run time has the name.
+    `conflicts` are the declared plans that were left out, because another source or a run-time plan has the name.
     """
 
     in_effect: bool

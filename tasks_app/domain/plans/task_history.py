@@ -29,7 +29,7 @@ History = Mapping[str, Past]  # by each current or former name of a task
 
 
 def record(namespace_id: str, source: str, digest: str, tasks: Sequence[DeclaredTask]) -> History:
-    """Adds the tasks of the set in effect to the history, and returns it. `digest` identifies that set.
+    """Adds the tasks of the set in effect to the history, and returns it.
 
     The caller holds the lock on the namespace's row.
     """

@@ -93,10 +93,7 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
 
 
 def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
-    """Submits the entries that `missing` has found.
-
-    Returns the fates of the tasks, and a line for each entry that Orbit refuses.
-    """
+    """Returns the fates of the tasks, and a line for each entry that Orbit refuses."""
     fates: Counter[Fate] = Counter()
     failures = []
     # Calls with one unique key can share a task, which must be counted once, and not at all if it was not lost.
@@ -148,9 +145,8 @@ def _can_be_left_to_relay(entry: Entry, fate: Fate) -> bool:
 
 
 def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
-    """Orders the entries so that those that created a unique task come before those that joined it.
+    """Orders first the entries that created a unique task, because a shared task gets the first call's content.
 
-    A shared task gets the content of the first call that is submitted, so the original creator must be first again.
     The outbox's order does not show which call that was, because relays do not keep that order.
     """
     by_mark: defaultdict[str, list[Entry]] = defaultdict(list)

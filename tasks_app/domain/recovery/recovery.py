@@ -46,9 +46,8 @@ def recover(
 ) -> Report:
     """Starts a recovery, continues an interrupted one, or adds outbox entries to the one that has just finished.
 
-    `lost` has the outbox entries of which Orbit has no record. `stopped_at` ends the lost period earlier than the start
-    of the recovery. `again` starts a new recovery even if no new restore is evident. Raises FailedPrecondition if no
-    new restore is evident, work has resumed since the last recovery, and `again` is not set.
+    `stopped_at` ends the lost period earlier than the start of the recovery. `again` starts a new recovery even if no
+    new restore is evident.
     """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
     if identity.recovering_since is not None:
@@ -109,7 +108,6 @@ def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
 
 
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
-    """Adds outbox entries to a finished recovery, for example those of an outbox that it did not read."""
     # IDs begin with their time, so the second condition means that no attempt has started since the recovery.
     is_still_paused = (
         queues_paused_by_recovery().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()

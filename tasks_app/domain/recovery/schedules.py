@@ -15,10 +15,7 @@ from tasks_app.models import Plan, PlanVersion
 
 
 def recover(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
-    """Fires the schedules that became due in the lost period.
-
-    Returns the fates of the due runs, of which an overlap rule may skip some, and a line for each broken plan.
-    """
+    """Returns the fates of the due runs, of which an overlap rule may skip some, and a line for each broken plan."""
     fates: Counter[Fate] = Counter()
     failures = []
     overdue = Plan.objects.filter(next_fire_at__lte=period.ended_at)

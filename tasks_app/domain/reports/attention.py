@@ -36,7 +36,7 @@ Tenants = frozenset[str] | None  # application ids; None: all
 class AttentionSummary:
     """One kind of item that needs attention. `count` is at most `COUNTED_MAX + 1`.
 
-    `oldest_at` is None if unknown. `names` lists what is affected, worst first.
+    `names` lists what is affected, worst first.
     """
 
     count: int
@@ -63,7 +63,7 @@ def seconds_ago(seconds: int) -> int:
 
 
 def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
-    """Counts the tasks of one `kind`, UNKNOWN or DEAD, from the index that has only those. Also finds the oldest.
+    """Counts the tasks of one `kind`, UNKNOWN or DEAD, from the index that has only those.
 
     The index is in the order of acceptance, not of the last change, so the times are approximate: they come from the
     first and the last `AGED_MAX` tasks of each namespace.
@@ -108,7 +108,7 @@ dead_letters = partial(tasks_needing_attention, "DEAD")
 
 
 def full_queues(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the queues at a limit. `oldest_at` is None, because nothing records when a queue became full."""
+    """`oldest_at` is None, because nothing records when a queue became full."""
     full = filter_by_tenants(Queue.objects.filter(QUEUE_IS_FULL, deleted_at=None), "application_id", tenants)
     return replace(_summarize(full, "updated_at"), oldest_at=None)
 

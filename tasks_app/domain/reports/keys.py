@@ -100,7 +100,7 @@ _long_queues: dict[tuple[str, int], _Ranking] = {}
 def busiest(queue: Queue, count: int) -> Busiest:
     """Returns the `count` keys with the most ready and running tasks.
 
-    This counts every such task, so the counts of a long queue are cached. The keys' settings are never cached.
+    This counts every such task, so the counts of a long queue are cached.
     """
     is_long = queue.unfinished > statistics.LONG_QUEUE
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()

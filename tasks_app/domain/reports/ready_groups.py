@@ -19,7 +19,6 @@ def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
     while row is not None:
         lane, handler_ref, tier = row
         yield lane, handler_ref, tier
-        # The next group is this handler's next tier, or else this lane's next handler, or else the next lane.
         row = (
             first("lane = %s AND handler_ref = %s AND tier > %s", lane, handler_ref, tier)
             or first("lane = %s AND handler_ref > %s", lane, handler_ref)

@@ -122,7 +122,7 @@ def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> 
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
-    """Counts up to `rows_max` SCHEDULED tasks. Returns how many were delayed on purpose, and how many await a retry."""
+    """Returns how many of up to `rows_max` SCHEDULED tasks are delayed, and how many await a retry."""
     index = tx.dialect.force_index("task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
@@ -191,7 +191,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:
-    """Returns the first READY task in claim order, even if it is blocked. Uses one seek per lane and handler."""
+    """Returns the first READY task in claim order, even if it is blocked."""
     index = tx.dialect.force_index("task_to_claim")
     heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):

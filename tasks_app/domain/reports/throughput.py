@@ -1,7 +1,7 @@
 """Stores and reads how many tasks were accepted, started and ended, and how long they waited, over time.
 
-Every process counts in memory (`tallies.py`). A few times a minute, it adds its counts to the rows for the current
-minute, ten minutes and hour. Hourly rows are kept for two weeks, so that a week can be compared with the previous one.
+Every process counts in memory, and regularly adds its counts to the rows for the current minute, ten minutes and hour.
+Hourly rows are kept for two weeks, so that a week can be compared with the previous one.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -109,10 +109,9 @@ class Figures:
 
 
 def percentile(limits: Sequence[int], buckets: Sequence[int], percent: int) -> int | None:
-    """Estimates a percentile from a histogram by interpolation, or returns None if the histogram is empty.
+    """Interpolates in a histogram whose `buckets` have the upper bounds `limits`. Returns None if it is empty.
 
-    `limits` are the upper bounds of the `buckets`. One more bucket counts the values above the last limit. A percentile
-    that falls into it is reported as that limit.
+    One more bucket counts the values above the last limit, and is reported as that limit.
     """
     rank = sum(buckets) * percent / 100
     if not rank:

@@ -54,7 +54,6 @@ class NamespaceSettings:
 
 
 def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
-    """Locks the application or creates it. Returns its ID, and whether it was created now."""
     require_name("application", name)
     existing = Application.objects.select_for_update().filter(name=name).first()
     if existing is not None:
@@ -91,8 +90,7 @@ def require_default_priority(policy: Policy, priority: int | None) -> None:
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:
     """Sets the given `APPLICATION_QUOTAS` (`start_rate` is (starts, per_ms)). None removes a quota.
 
-    A limit below current usage blocks new tasks and does not affect admitted ones. Raises InvalidArgument for a value
-    out of range.
+    A limit below current usage blocks new tasks and does not affect admitted ones.
     """
     if not quotas:
         return
@@ -125,7 +123,7 @@ def budget_of(row: Application | Queue) -> StartBudget | None:
 def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *, actor: Actor) -> None:
     """Sets the given `NAMESPACE_LIMITS`. None removes any limit except `resource_limit`. Admitted work is unaffected.
 
-    Tasks that a higher `resource_limit` admits are released before this returns. Raises NotFound, InvalidArgument.
+    Tasks that a higher `resource_limit` admits are released before this returns.
     """
     if "resource_limit" in changes:
         require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)

@@ -51,8 +51,6 @@ class BootstrapRequest:
 
 
 def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
-    """Creates what is missing and issues one credential, in one transaction. Returns the credentials file's data."""
-
     def run(tx: Tx) -> dict[str, Any]:
         application_id, is_new = applications.ensure_application(tx, request.application, actor=actor)
         if is_new:
@@ -100,7 +98,7 @@ def _ensure_namespace(tx: Tx, request: BootstrapRequest, application_id: str, ac
 
 
 def _ensure_superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
-    """Creates the user if it is missing. Returns how an existing one differs."""
+    """Returns how an existing user differs from the wanted one."""
     users = get_user_model()._default_manager
     user = users.filter(username=wanted.name).first()
     if user is None:

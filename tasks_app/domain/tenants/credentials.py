@@ -185,7 +185,7 @@ _OPERATOR = (
 
 
 def operator_of(namespace_id: str) -> Principal:
-    """Returns a principal with every action on every queue. Raises NotFound.
+    """Returns a principal with every action on every queue.
 
     It is for callers without a credential: Orbit itself, or an admin user whose permissions have been checked.
     """
@@ -277,11 +277,7 @@ def issue_credential(
     name: str = "",
     token: str | None = None,
 ) -> IssuedCredential:
-    """Issues a credential. Only the result contains the plaintext token. `queue_ids=None` means every queue.
-
-    Pass `credential_id` to avoid issuing two credentials for a repeated request: the second insert fails.
-    The token is random unless the caller passes one.
-    """
+    """Only the result has the plaintext token. A repeat with the same `credential_id` fails instead of issuing two."""
     sorted_actions = tuple(sorted(set(actions)))
     for action in sorted_actions:
         if action not in Action.values:
@@ -398,7 +394,6 @@ def _original_expiry(credential: Credential) -> int | None:
 
 
 def file_members(namespace: Namespace, queues: Mapping[str, str], issued: IssuedCredential) -> dict[str, Any]:
-    """Returns the JSON members of a credentials file, except `url`. `queues` maps the scope's queue names to IDs."""
     return {
         "application_id": namespace.application_id,
         "namespace_id": namespace.namespace_id,

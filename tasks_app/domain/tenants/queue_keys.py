@@ -1,7 +1,6 @@
 """Sets the exceptions that one fairness key has to the defaults of its queue.
 
-An *exception* is a key's own weight, running limit, start rate or pause. It is stored in a `FairnessKey` row that never
-expires. The rows of keys without exceptions have an `expires_at`.
+An *exception* is a key's own weight, running limit, start rate or pause.
 """
 
 from collections.abc import Mapping

@@ -97,7 +97,7 @@ class QueueSettings:
 
 
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """Creates a queue in the credential's namespace. If a deleted queue had the name, the queue gets its ID again.
+    """Creates a queue in the credential's namespace.
 
     AlreadyExists has the `queue_id` that has the name. A credential that is confined to a list of queues gets
     PermissionDenied, because it could not see the new one.
@@ -151,7 +151,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
 
 
 def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, revision: int, actor: Actor) -> Queue:
-    """Sets the given `QUEUE_SETTINGS`. None removes a limit. Admitted tasks are not affected."""
+    """None removes a limit. Admitted tasks are not affected."""
     _check(QueueOptions.of(changes), principal.policy)
 
     def run(tx: Tx) -> Queue:

@@ -119,10 +119,7 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Returns the webhooks whose `next_at` has passed, and whose feed has new events.
-
-    An event gets its position only when somebody reads the feed, so events without a position count as new too.
-    """
+    """Events without a position count as new too, because they get one only when somebody reads the feed."""
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
@@ -221,7 +218,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
 
 
 def _facts_by_task(events: list[Event]) -> dict[str, dict[str, Any]]:
-    """Returns what the messages say about the events' tasks. That never includes a payload, result or error message."""
+    """Messages never include a payload, result or error message."""
     tasks = with_ids(Task, {event.task_id for event in events})
     rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
     names = ("queue", "handler", "attempts", "error_code")

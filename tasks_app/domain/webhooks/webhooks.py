@@ -59,7 +59,7 @@ def url_fault(url: str) -> str | None:
 def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: str) -> str:
     """Makes a webhook for events from now on, and returns its secret, which is shown once.
 
-    `key` becomes the webhook's id, so that a form sent twice makes one. The second time raises AlreadyExists.
+    `key` becomes the webhook's id, so that a form sent twice makes one.
     """
     operator.require(Right.MANAGE_WEBHOOKS)
     require_own_namespace(operator, namespace_id, "no such namespace")

@@ -20,9 +20,9 @@ _WAS_CANCELED = Q(state=TaskState.CANCELED) | Q(cancel_requested_at__isnull=Fals
 
 
 def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids: Sequence[str]) -> set[str]:
-    """Returns those of the tasks that were submitted because a task that matches `criteria` was canceled.
+    """Returns the follow-up tasks of canceled tasks that match `criteria`, and their children.
 
-    The idempotency key of such a follow-up task names its cause. A child counts if its parent is a follow-up task.
+    The idempotency key of a follow-up task names its cause.
     """
     caused: set[str] = set()
     for batch in in_batches(task_ids):

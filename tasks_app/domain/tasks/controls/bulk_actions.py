@@ -1,4 +1,4 @@
-"""Applies a verb to a selection of tasks: the runner of every bulk action of the API and the admin site.
+"""Runs every bulk action of the API and the admin site.
 
 Every verb is idempotent, so a caller that was interrupted repeats the tasks that have no result.
 """

@@ -54,7 +54,7 @@ def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tup
 def cancel_page(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, *, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
-    """Cancels the next tasks that match. Returns the results and the position to continue from, or None at the end.
+    """Cancels the next tasks that match.
 
     The oldest go first, because they are closest to starting. A task that the first pass leaves alone still matches in
     the second, and has its result then.
@@ -103,10 +103,7 @@ def _continue_passes(
 def _position_after_first_pass_page(
     start: Position, rest: Position | None, began_at: int, *, needs_second_pass: bool
 ) -> Position | None:
-    """Returns where to continue after a page of the first pass: in that pass, in the second, or nowhere (None).
-
-    The second pass begins at the first page that needs it. `rest` is None if this page was the last of its pass.
-    """
+    """The second pass begins at the first page that needs it. `rest` is None after the last page of a pass."""
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None
         deferred_after = start.after
@@ -177,7 +174,7 @@ def _was_created_in_period(task: reads.TaskView, wanted: TaskFilter) -> bool:
 def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> Cancellations:
     """Cancels the descendants of each matching task that ended or became UNKNOWN before the second pass reached it.
 
-    The result has no outcomes. The filter no longer finds such parents, so their events are searched.
+    The filter no longer finds such parents, so their events are searched.
     """
     covers_running_tasks = not wanted.states or TaskState.RUNNING in wanted.states
     if cancel.scope is Scope.TASK or not covers_running_tasks:

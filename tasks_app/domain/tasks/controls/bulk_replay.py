@@ -45,7 +45,7 @@ _FAMILIES_PER_READ: Final = 25
 
 @dataclass(frozen=True, slots=True)
 class ReplayCriteria:
-    """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag. None matches any.
+    """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag.
 
     If `priority` is None, each task keeps its own.
     """
@@ -90,7 +90,6 @@ def replay_many(
 
 
 def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, actor: Actor) -> list[str]:
-    """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
     namespace_id = principal.namespace_id
     operation = Operation.TASKS_REPLAY.value
     states = sorted(criteria.states)
@@ -155,8 +154,7 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
 def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
     """Adds the matching descendants of the `oldest` tasks, each before its parent, up to the limit.
 
-    A replayed parent reads the outcomes of its children, so those are replayed first. If the limit is reached within a
-    family, the parent is left out.
+    If the limit is reached within a family, the parent is left out.
     """
     selection: dict[str, None] = {}
     for parents in in_batches(oldest, _FAMILIES_PER_READ):

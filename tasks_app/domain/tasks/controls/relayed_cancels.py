@@ -1,9 +1,7 @@
 """Applies the cancels that a relay delivers from a project's outbox.
 
-A request's scope is TASK for the task alone. Every other scope includes its descendants.
-
 With `defer`, the relay has further tasks to cancel, so a task whose end would let others start is answered DEFERRED and
-canceled later. UNFINISHED means that the time ran out.
+canceled later.
 """
 
 import time

@@ -79,8 +79,7 @@ def replay(
     """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its payload, priority, steps and signals.
 
     Raises the errors of a submission, NotFound, FailedPrecondition (wrong state, or its unique key is held) and
-    AlreadyExists (already replayed with another key; `details` identifies the new task). With `revision`, it also
-    raises RevisionConflict.
+    AlreadyExists (already replayed with another key; `details` identifies the new task).
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")

@@ -1,7 +1,7 @@
 """Makes delayed and retrying tasks due at an operator's request.
 
 Only `available_at` changes. The sweep and the claim then treat the task like any other that has become due, so every
-pause and limit applies. Becoming due has no event and keeps the revision. The audit log records the request.
+pause and limit applies. Becoming due has no event and keeps the revision.
 """
 
 from collections.abc import Mapping
@@ -95,9 +95,6 @@ class Criteria:
 def select_page(
     principal: Principal, criteria: Criteria, *, as_of: int, after: str | None
 ) -> tuple[dict[str, int], str | None]:
-    """Returns the revisions of the next matches that are unchanged since `as_of`, and where to continue, if
-    anywhere.
-    """
     wanted = TaskFilter(
         queue_id=criteria.queue_id,
         states=[TaskState.SCHEDULED],

@@ -17,7 +17,6 @@ class TaskUpdate(NamedTuple):
 
 
 def update_tasks(tx: Tx, updates: Mapping[str, TaskUpdate]) -> Query:
-    """Builds the one statement that updates all tasks, each only if it still has the expected state and token."""
     task_ids = sorted(updates)
     by_state: dict[TaskState, dict[str, dict[str, Any]]] = defaultdict(dict)
     for task_id in task_ids:

@@ -4,8 +4,7 @@ The ledger collects the changes of all tasks in a transaction, and writes them i
 
     tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> count parts -> applications
 
-The rows of fairness keys are protected by the lock on their queue's row. Changes that only reorder the keys may be
-written by a later transaction (`fairness/deferred.py`).
+The rows of fairness keys are protected by the lock on their queue's row.
 
 A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued.
 """
@@ -170,7 +169,6 @@ class Ledger:
             self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
 
     def requeue_yielded(self, task: TaskRow) -> None:
-        """Makes a task that was hidden in the lane YIELDED claimable again, at its old place in the queue."""
         if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
             raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")
         self.note(task, changes={"lane": _ready_lane(task).value, "visible_at": None})
@@ -286,11 +284,7 @@ class Ledger:
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
 
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
-        """Runs the writes, which begin with the tasks' guarded update, and then updates the keys and the counters.
-
-        Resource keys and fairness keys can need further round trips, because they are read under their lock after the
-        tasks have moved.
-        """
+        """Keys can need further round trips, because they are read under their lock after the tasks have moved."""
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
         if self._resources:
             self._check_guards(self.tx.script(writes))
@@ -309,10 +303,7 @@ class Ledger:
         check_counters(row_counts[len(row_counts) - len(counters) :])
 
     def _run_with_fairness_keys(self, writes: list[Query], counters: list[Query], parts: Collection[str]) -> list[int]:
-        """Runs the last flush's statements, and updates the fairness keys in the cheapest way that is correct.
-
-        Returns row counts that begin with those of `writes` and end with those of `counters`.
-        """
+        """Returns row counts that begin with those of `writes` and end with those of `counters`."""
         # Changes that only reorder keys without limits are kept in memory. Both `apply` functions run the statements
         # in `after` first, and their own after those.
         if deferred.is_possible(self.tx, self.keys, parts):
@@ -381,10 +372,7 @@ class Ledger:
             self._erase_if_sensitive(task)
 
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
-        """Merges the changes of one task into one update.
-
-        The UPDATE checks the state and token that the first change expects. This method checks those of later changes.
-        """
+        """Merges a task's changes. The UPDATE checks the state and token of the first, and this those of later ones."""
         update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
         expected_state = update.columns.get("state", update.state)
         expected_token = update.columns.get("fencing_token", update.fencing_token)

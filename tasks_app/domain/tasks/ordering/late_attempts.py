@@ -69,8 +69,7 @@ def ended_statement(attempt_id: str) -> Query:
 def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks that must not start yet, because an earlier run of their work may still go on.
 
-    For a retry, that run is the task's own lost attempt. For a replay, it is the lost attempt of the original. Only
-    Celery tasks and those that exclude others are checked.
+    For a retry, that run is the task's own lost attempt. For a replay, it is the lost attempt of the original.
     """
     repeated = [task for task in tasks if task.losses or task.replayed_from]
     exclusive = [task for task in repeated if task.excludes_others]
@@ -95,10 +94,9 @@ def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
 
 
 def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the Celery tasks whose earlier run may still go on.
+    """After an outage, a task can be retried or replayed before its worker has reconnected.
 
-    After an outage, a task can be retried or replayed before its worker has reconnected. So if no renewal of a lost
-    attempt has arrived yet, the attempt is assumed to run for one more lease period.
+    So if no renewal of a lost attempt has arrived yet, the attempt is assumed to run for one more lease period.
     """
     if not tasks:
         return set()

@@ -142,10 +142,7 @@ def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool
 
 
 def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:
-    """Deletes the places of `leaving`, and returns each sequence's first place.
-
-    The search starts at the old head's position, to skip the index entries of places that were deleted earlier.
-    """
+    """Starts at the old head's position, to skip the index entries of places that were deleted earlier."""
     select = (
         f"SELECT {', '.join(Place._fields)} FROM orbit_sequence_place{tx.dialect.force_index('place_in_sequence')}"
         " WHERE sequence_id = {sequence} AND position >= {start} ORDER BY position LIMIT 1"
@@ -157,7 +154,6 @@ def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collec
 
 
 def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
-    """Decides when each head is due, and whether it can become READY at once. Unusual cases are left to the sweeps."""
     # A task that is accepted while another with its unique key is stopping gets a delay, so only those are checked.
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
@@ -171,7 +167,7 @@ def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewH
 
 
 def sequence_id(namespace_id: str, key: str) -> str:
-    """Returns the ID of a sequence. It is stored, so the format must never change."""
+    """The ID is stored, so the format must never change."""
     return hashlib.sha256(f"{namespace_id} {key}".encode()).hexdigest()[:32]
 
 
@@ -207,7 +203,6 @@ def halts(task: Task) -> bool:
 
 
 def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) -> dict[str, SequenceRow]:
-    """Runs the statements in `after`, and then locks the sequences in the order of their IDs."""
     select = (
         f"SELECT {', '.join(_COLUMNS)} FROM orbit_sequence{tx.dialect.force_primary_key()}"
         f" WHERE sequence_id IN ({placeholders(sequence_ids)}) ORDER BY sequence_id{tx.dialect.for_update()}"

@@ -129,12 +129,8 @@ def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
 
 
 def _unblocked(namespace: Namespace, now_us: int) -> QuerySet[Task]:
-    """Returns the READY tasks that neither their fairness key nor their resource key keeps from starting.
-
-    A task that waits for a resource key is not due work, because an UNKNOWN task can keep the key indefinitely.
-    """
+    """A task that waits for a resource key is not due work, because an UNKNOWN task can keep the key indefinitely."""
     # A task in the lane HELD waits for its resource key. It can get the key only if a recheck of the key is pending.
-    # `resource.held` is the number of the key's permits that are in use.
     is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
     gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next
     return Task.objects.filter(~_has_closed_key(now_us), Q(resource=None) | gets_key, state=TaskState.READY)

@@ -88,11 +88,7 @@ def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
 
 
 def start_after(principal: Principal, event_id: str) -> int:
-    """Returns a position from which all events after the given one are read. Some events may be repeated.
-
-    If the given event is unsequenced, its position will come after the head, so reading starts from the head. If the
-    event has been pruned, reading starts from the beginning.
-    """
+    """Returns a position from which all events after the given one are read. Some events may be repeated."""
     head = head_position(principal.namespace_id)
     event = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
     if event is None:
@@ -136,7 +132,6 @@ def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int)
 
 
 def start_before_end(namespace_id: str, count: int) -> Place:
-    """Returns a place from which a reader gets at least the last `count` events, and all later ones."""
     # The last events may be sequenced or not, so this goes back by `count` among both kinds. The sequenced ones are
     # read first. An event that is sequenced between the two reads then comes after `position`, and is not missed.
     numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
@@ -208,10 +203,7 @@ def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
 
 
 def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
-    """Returns the IDs of the oldest events without a position.
-
-    In another order, a task's later revision could get its position first.
-    """
+    """Returns the oldest first, so that a task's later revision does not get its position before an earlier one."""
     if _must_read_backwards(tx, since):
         recent = _all_unsequenced_since(tx, namespace_id, since)
         if recent is not None:
@@ -226,10 +218,7 @@ def _must_read_backwards(tx: Tx, since: int) -> bool:
 
 
 def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
-    """Returns the IDs of all events without a position from `since` on, or None if there are too many.
-
-    It reads the index backwards, so that it need not pass the entries of older events.
-    """
+    """Reads the index backwards, to avoid the entries of older events. Returns None if there are too many."""
     first_id = ids.id_floor(since)
     for count in _BACKWARD_READS:
         newest = tx.rows(_newest_sql(tx, count), [namespace_id])

@@ -113,7 +113,7 @@ class _Search:
         while True:
             unscanned = self._conditions_after(after)
             # The longer the scan takes, the larger an alternative is worth reading. So its size is checked again after
-            # 1, 2, 4, ... chunks. A backlog of 20,000 tasks is thus found without scanning a history of millions.
+            # 1, 2, 4, ... chunks.
             if alternative is not None and scanned_rows >= alternative_rows_max:
                 alternative_rows_max = max(LIST_SCAN_ROWS, 2 * scanned_rows)
                 if self._has_at_most(alternative, alternative_rows_max):

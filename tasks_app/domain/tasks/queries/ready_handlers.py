@@ -33,10 +33,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
 
 
 def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
-    """Selects `queue_id` and `handler_ref` for each queue, lane and handler that has READY tasks.
-
-    The recursive form also returns rows whose `handler_ref` is -1 or NULL. The caller's join drops those.
-    """
+    """The recursive form also returns rows whose `handler_ref` is -1 or NULL, which the caller's join drops."""
     ready = f"orbit_task t{tx.dialect.force_index('task_to_claim')} WHERE t.state = 'READY'"
     in_queues = f"queue_id IN ({placeholders(queue_ids)})"
     lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in Lane.values)
@@ -50,8 +47,7 @@ def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
             f" {join} orbit_handler own ON own.namespace_id = q.namespace_id WHERE {in_queues}"
             f" AND ({in_lane} LIMIT 1) = 1 AND ({in_lane} AND t.handler_ref = own.handler_ref LIMIT 1) = 1"
         )
-    # The walk skips from each handler to the next with one seek. It starts at -1, below every handler's ID, and
-    # ends at NULL, when no handler follows.
+    # The walk skips from each handler to the next with one seek.
     following = (
         f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"
         " AND t.handler_ref > w.handler_ref ORDER BY t.handler_ref LIMIT 1"

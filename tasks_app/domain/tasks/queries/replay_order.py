@@ -43,10 +43,7 @@ def in_batches[T](items: Sequence[T], size: int = IDS_PER_QUERY) -> Iterator[Seq
 
 
 def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[str]]:
-    """Returns the children of each task that did not succeed, or their latest replays.
-
-    A task that is itself a replay keeps the children of the tasks that it replays.
-    """
+    """A replayed child is represented by its latest replay. A replay keeps the children of its originals."""
     originals = chains(task_ids, "replayed_from")
     children_by_parent: dict[str, list[str]] = defaultdict(list)
     parent_ids = {parent_id for chain in originals.values() for parent_id in chain}

@@ -134,7 +134,6 @@ def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> lis
 
 
 def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
-    """Returns a condition that names all queues of the namespace, so that the index can seek the states in each."""
     queues_sql = "SELECT queue_id FROM orbit_queue WHERE namespace_id = %s"
     with reading() as tx:
         # With a subquery for the queues, MariaDB can seek only one state. For several, it would read all tasks of each
@@ -147,11 +146,7 @@ def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
 
 
 def _fairness_key_conditions(principal: Principal, wanted: TaskFilter) -> list[Query] | None:
-    """Returns the conditions for the index `task_of_fairness_key`, or None if no queue has such a task.
-
-    The index is sorted by queue, then state, then key. So the conditions list the queues and the states, which lets the
-    database seek the key in each combination.
-    """
+    """Lists the queues and states, which precede the key in the index. Returns None if no queue has such a task."""
     states = [state.value for state in wanted.states or TaskState]
     queue_ids = _queues_with_fairness_key(principal, wanted, states)
     if not queue_ids:
@@ -176,7 +171,7 @@ def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: 
 
 
 def _add_creation_times(conditions: Conditions, wanted: TaskFilter) -> None:
-    """Adds the bounds on `created_at`. IDs begin with about that time, so bounds on them also shorten the range."""
+    """IDs begin with about the creation time, so bounds on them shorten the range."""
     if wanted.created_from is not None:
         conditions.id_bounds.append((">=", ids.id_floor(max(0, wanted.created_from))))
         conditions.checked_per_task.append(("t.created_at >= %s", [wanted.created_from]))

@@ -1,4 +1,4 @@
-"""Reads a page of a filtered list of tasks, without locks. Only the queues that the credential may use are included.
+"""Reads a page of a filtered list of tasks, without locks.
 
 The IDs of the page are found first, so that whole rows are read only for those tasks.
 """
@@ -66,10 +66,7 @@ def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditio
 def _page_of_children(
     tx: Tx, principal: Principal, wanted: TaskFilter, conditions: Conditions, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
-    """Returns the IDs of a parent's matching children, newest first, and the ID to continue before.
-
-    With results, the page ends as soon as their size reaches `CHILD_RESULTS_BYTES_MAX`.
-    """
+    """With results, the page ends as soon as their size reaches `CHILD_RESULTS_BYTES_MAX`."""
     # The caller may name the parent by its reference. If no task has that reference, it is taken as the task's ID.
     id_or_reference = wanted.parent_task_id
     by_reference, reference_params = newest_task_query(principal.namespace_id, id_or_reference)

@@ -74,8 +74,6 @@ class Worker:
 
 @dataclass(frozen=True, slots=True)
 class ClaimConditions:
-    """What decides whether a due task can be claimed, besides its row and the rows that it refers to."""
-
     now_us: int
     pause: HandlerPause | None
     key_gate: KeyGate | None
@@ -137,10 +135,7 @@ def holds_on(task: Task) -> list[Waiting]:
 
 
 def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
-    """Returns the pause, hold, missing worker or limit that keeps a due task from starting, if any.
-
-    It makes no query if the task's handler, queue, namespace, application and resource key are loaded.
-    """
+    """Makes no query if the task's handler, queue, namespace, application and resource key are loaded."""
     now_us, workers = conditions.now_us, conditions.workers
     pause = _by_pause(task, conditions.pause)
     if pause is not None:
@@ -225,7 +220,7 @@ def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
 
 
 def _is_snoozed(task: Task) -> bool:
-    """Whether the last attempt snoozed. A snooze writes a wait row, so a task without one needs no query."""
+    """A snooze writes a wait row, so a task without one needs no query."""
     snooze = Attempt.objects.filter(task=task, number=task.attempts, snoozed_until__isnull=False)
     return hasattr(task, "wait") and snooze.exists()
 
@@ -347,7 +342,7 @@ def by_slots(task: Task, workers: Sequence[Worker] | None, used: UsedSlots) -> W
 def _ahead(tx: Tx, task: Task) -> int:
     """Counts the READY tasks ahead in the queue, up to `AHEAD_MAX + 1`, with one index seek per handler.
 
-    Fairness keys take turns, so only tasks with the same key are ahead. Tasks without a key count as one group.
+    Fairness keys take turns, so only tasks with the same key are ahead.
     """
     same_key, key_params = _same_key_condition(task)
     counts_within_key = same_key != ""

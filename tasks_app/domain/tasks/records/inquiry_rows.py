@@ -26,8 +26,7 @@ def open_inquiry(
 ) -> None:
     """Opens an inquiry that is due at once. It replaces an earlier one, but keeps how often those restarted the task.
 
-    `after_ms` is how long the attempt's calls to other systems may take to arrive. `step` names the open step to ask
-    about. `ending` is the final state that the task gets if the answer is that nothing was committed.
+    `after_ms` is how long the attempt's calls to other systems may take to arrive.
     """
     columns = {
         "queue_id": row.queue_id,

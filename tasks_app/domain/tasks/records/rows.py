@@ -119,7 +119,7 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= now_us
 
     def has_lease(self, now_us: int) -> bool:
-        """Whether the lease is valid. An expired lease is invalid even before a sweep has processed it."""
+        """An expired lease is invalid even before a sweep has processed it."""
         return self.lease_until is not None and self.lease_until > now_us
 
     def yield_has_ended(self, now_us: int) -> bool:

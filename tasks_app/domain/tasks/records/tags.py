@@ -19,10 +19,6 @@ def index_of(tx: Tx) -> TagIndex:
 
 
 def seeks(namespace_id: str, tag: str, states: Collection[str], handler_refs: Collection[int]) -> list[Query]:
-    """Returns the index ranges that include every match, as FROM and WHERE clauses of `orbit_task_tag g`.
-
-    If `states` or `handler_refs` is empty, it matches everything.
-    """
     with reading() as tx:
         return index_of(tx).seeks(Wanted(("%s", [namespace_id]), tag, states, handler_refs))
 

@@ -88,7 +88,7 @@ def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> li
 
 
 def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[list[Outcome], list[NewTask]]:
-    """Returns the outcomes of the first candidates, and the tasks to insert for them. Raises KeyTaken.
+    """Returns the outcomes of the first candidates, and the tasks to insert for them.
 
     It stops early, and leaves the remaining candidates to another transaction, at a candidate that:
 
@@ -166,10 +166,7 @@ def _note_new_task(
 
 
 def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
-    """Returns the receipt of an existing task, or the task to insert. Raises the error that refuses the submission.
-
-    The order of the steps determines which error a client gets if several apply.
-    """
+    """The order of the steps determines which error a client gets if several apply."""
     submission = candidate.submission
     request = submission.request
     snapshot.principal.require(submission.action)
@@ -371,10 +368,6 @@ def _build_task(
 
 
 def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
-    """Reads what `admit` needs, usually in one round trip.
-
-    It then locks the submissions' unique keys, debounce groups and parents, if they have any.
-    """
     namespace_id = principal.namespace_id
     submissions = [candidate.submission for candidate in candidates]
     operation = submissions[0].operation
@@ -446,7 +439,7 @@ def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[st
 def _lock_related(
     tx: Tx, submissions: Sequence[Submission], allowed_queues: Collection[str]
 ) -> tuple[Mapping[str, TaskRow], DebounceGroups, UniqueKeys]:
-    """Locks the unique keys, the debounce groups, and then the parents and the groups' tasks together, in id order."""
+    """Locks the unique keys, the debounce groups, and then the parents and the groups' tasks together."""
     allowed = [submission for submission in submissions if submission.request.queue_id in allowed_queues]
     unique_keys = lock_unique_keys(tx, allowed)
     groups = lock_debounce_groups(tx, [submission.request for submission in allowed])

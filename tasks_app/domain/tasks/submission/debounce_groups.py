@@ -101,9 +101,8 @@ class DebounceGroups:
         self._changed[group_id] = GroupRow(group_id, task.task_id, began_at, *(position or ()))
 
     def store(self, tx: Tx) -> None:
-        """Writes the changed groups. Raises KeyTaken if a concurrent submit has inserted one of them first.
-
-        That can happen because a locking read of an absent row locks nothing. The caller then repeats the transaction.
+        """Raises KeyTaken if a concurrent submit has inserted a group first, since reading an absent row locks
+        nothing.
         """
         changed = sorted(self._changed.values())
         absent = [row for row in changed if row.burst_id not in self._stored]
@@ -129,7 +128,6 @@ class DebounceGroups:
 
 
 def _to_follow_after(newest: TaskRow) -> str | None:
-    """Returns the ID of the task that the next call with this task's debounce key must wait for, if there is one."""
     if not newest.attempts and newest.state is not TaskState.UNKNOWN:
         return newest.follows_id
     may_still_run = newest.state in UNFINISHED or newest.losses > 0
@@ -137,7 +135,7 @@ def _to_follow_after(newest: TaskRow) -> str | None:
 
 
 def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:
-    """Locks the stored groups of the requests, in the order of their ids."""
+    """Locks in the order of the groups' ids."""
     group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
     if not group_ids:
         return []

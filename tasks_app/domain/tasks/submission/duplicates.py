@@ -108,10 +108,7 @@ def conflict_details(principal: Principal, record: Record, submission: Submissio
 def find_receipt(
     principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
 ) -> Receipt | None:
-    """Returns the receipt for this key and content, if any, without a submission.
-
-    A repeated replay needs this, because the task from which it would build its submission may have been pruned.
-    """
+    """A repeated replay needs this, because the original from which it builds a submission may have been pruned."""
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)
@@ -136,10 +133,7 @@ def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequenc
 
 
 def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) -> bool:
-    """Returns whether another request has committed one of these keys since `records_query` found them absent.
-
-    This can happen because a locking read of an absent key locks nothing.
-    """
+    """Returns whether one of these keys has been committed since `records_query`, which locks no absent key."""
     if not submissions or tx.dialect.has_single_writer:
         return False
     records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)

@@ -58,7 +58,6 @@ def accept_batched(principal: Principal, submission: Submission) -> Accepted:
 
 
 def _enqueue(principal: Principal, request: _Request) -> tuple[_Backlog, list[_Request]]:
-    """Returns the backlog and the batch that this thread must run, which is empty if another thread took `request`."""
     with _lock:
         backlog = _backlogs.setdefault(principal.credential_id, _Backlog())
         backlog.waiting.append(request)

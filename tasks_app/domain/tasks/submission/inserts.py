@@ -47,10 +47,7 @@ class _Rows(NamedTuple):
 
 
 def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
-    """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks.
-
-    With `claim`, the transaction also claims for a worker that is waiting, if there is one.
-    """
+    """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks."""
     all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
     ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
     principal = snapshot.principal
@@ -107,10 +104,7 @@ def _may_move_on_arrival(new: NewTask) -> bool:
 def _move_on_arrival(
     ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], inserted: Mapping[str, TaskRow]
 ) -> None:
-    """Makes the state changes that cannot wait until after the commit.
-
-    One flush counts both a replaced debounced task and its successor, so the new one fits a full queue.
-    """
+    """One flush counts both a replaced debounced task and its successor, so the new one fits a full queue."""
     snapshot.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
         cancel = new.canceled_by

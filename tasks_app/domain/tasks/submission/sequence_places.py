@@ -52,10 +52,7 @@ def _may_run(new: NewTask) -> bool:
 
 
 def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:
-    """Locks the sequences. Those that do not exist are created without a head.
-
-    Their positions start at the current time, which is above the positions of any deleted sequence with the same key.
-    """
+    """A new sequence's positions start at the current time, above those of any deleted one with the same key."""
     columns = ("sequence_id", "namespace_id", "sequence_key", "head_id", "head_position", "last_position")
     rows = sorted(
         (sequence_id, namespace_id, key, _NO_HEAD, tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
@@ -89,7 +86,7 @@ def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bo
 
 
 def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
-    """Returns the items of a batch that have no result yet. `errors` has an error, or None, for each of the others.
+    """Returns the items of a batch that have no result yet.
 
     If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence must
     not pass it, so they get the same kind of error in `earlier_refusal`.

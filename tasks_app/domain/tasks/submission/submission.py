@@ -36,8 +36,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     """Handles as many submissions as fit into one transaction, and returns `Accepted` or an error for each of those.
 
     It handles at least the first, but large payloads, a repeated key, a nearly full queue or a refusal in a sequence
-    can make it stop early. Call it again with the rest. A database error is raised, because it says nothing about any
-    single submission.
+    can make it stop early. A database error is raised, because it says nothing about any single submission.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
     with closing(ImmediateClaim()) as claim:

@@ -72,7 +72,6 @@ class UniqueKeys:
         return self._holder(submission.request)
 
     def refusal(self, tx: Tx, submission: Submission) -> UniqueKeyHeld | None:
-        """Returns the error if the submission needs a key that is held, and that it cannot borrow."""
         if submission.if_held is not IfHeld.REFUSE:
             return None
         for holder in self._holders(submission.request):
@@ -152,10 +151,7 @@ class UniqueKeys:
 
 
 def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
-    """Locks the task, and returns whether it is behind the head of a sequence.
-
-    The lock keeps a claim from taking the task before the loan of its key is committed.
-    """
+    """Locks the task, so that no claim takes it before the loan of its key is committed."""
     task = rows.lock(tx, [task_id]).get(task_id)
     return task is not None and sequences.is_behind(task)
 
@@ -184,8 +180,8 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
 def new_task_id(submission: Submission, now_us: int) -> str:
     """Returns the id for a new task.
 
-    Several calls can share a unique task. The task's id ends with a *mark*, a short hash of the creating call's
-    idempotency key, so that a recovery from a backup can tell which call created the task.
+    A unique task's id ends with a *mark*, a short hash of its idempotency key, so that a recovery from a backup can
+    tell which of its calls created it.
     """
     task_id = ids.new_id(now_us)
     if submission.request.unique_key is None:
@@ -194,7 +190,7 @@ def new_task_id(submission: Submission, now_us: int) -> str:
 
 
 def mark_of(idempotency_key: str) -> str:
-    """Returns the digits that identify a call in its task's id. Outboxes store them, so they must never change."""
+    """Outboxes store these digits, so they must never change."""
     return reference_of(idempotency_key)[:MARK_DIGITS]
 
 

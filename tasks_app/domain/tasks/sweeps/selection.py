@@ -114,10 +114,10 @@ class BatchSelector:
         return chosen
 
     def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
-        """Returns the applications with due tasks, and notes in `expected` also those whose tasks are nearly due.
+        """Also notes in `expected` the applications whose tasks are nearly due.
 
-        Every server sweeps, so another one may make an expected task READY. That writes no event from which this server
-        could learn of it. So once the expected time has come, this server wakes its own workers in any case.
+        Another server may make such a task READY, which writes no event. So once the expected time has come, this
+        server wakes its own workers in any case.
         """
         now_us = tx.now_us
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]

@@ -85,7 +85,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 def _apply_due_transition(
     ledger: Ledger, row: TaskRow, declarations: Declarations, due_since: int | None, *, must_wait: bool
 ) -> bool:
-    """Applies what is due to one locked task. Returns False if nothing is due any more.
+    """Applies what is due to one locked task, or returns False if nothing is due any more.
 
     `due_since` is when a postponed or throttled task was first due. `must_wait` means that a canceled task with the
     same unique key is still running.

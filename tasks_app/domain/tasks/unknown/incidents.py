@@ -161,7 +161,6 @@ def _left_to_person_at(due_at: datetime | None, asked_at: datetime | None) -> in
     """Returns when a task's inquiry became overdue or was given up, or 0 if the task needed a person from the start."""
     if due_at is not None:
         return from_datetime(due_at) + INQUIRY_OVERDUE_SECONDS * US_PER_SECOND
-    # An inquiry that is no longer due was given up when it was last asked.
     return 0 if asked_at is None else from_datetime(asked_at)
 
 

@@ -116,7 +116,7 @@ def decide(tx: Tx, row: TaskRow, verdict: Verdict, actor: Actor) -> None:
 
 
 def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
-    """Whether the audit log has this exact decision. A revision has at most one, possibly made by another operator."""
+    """A revision has at most one decision, which another operator may have made."""
     entries = AuditEntry.objects.filter(object_id=task_id, action__startswith=RECONCILE, revision_before=revision)
     ours = (actor.kind, actor.name, actor.request_id, verdict.reason, verdict.decision.value)
     return any(
@@ -205,7 +205,7 @@ def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: s
 
 
 def count_corrections(task_id: str) -> int:
-    """Returns how often the task's steps were corrected. A correction does not change the task's revision."""
+    """A correction does not change the task's revision, so forms compare this number."""
     return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
 
 

@@ -88,7 +88,6 @@ def _watched(condition: str, params: Sequence[str]) -> Sequence[tuple[str, str, 
 
 
 def _wake(tx: Tx, *, parent_id: str) -> None:
-    """Ends the wait of a parent if no child is left; otherwise notes which child to watch next."""
     row = lock(tx, [parent_id]).get(parent_id)
     if row is None:
         return

@@ -124,7 +124,7 @@ class Records:
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
     def _ended_waits(self, name: str) -> list[Entry]:
-        """Returns the entries that a correction of this signal replaces. Raises FailedPrecondition if there are none.
+        """Returns the entries that a correction of this signal replaces.
 
         These are the waits that received the signal. If none did, they are the last wait that timed out, and the signal
         itself if it came too late. Earlier timeouts stay, so that the replay reaches the signal by the same path.
@@ -145,7 +145,7 @@ class Records:
 def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     """Returns unsaved records for the children that a gather submitted but did not get to record.
 
-    The children are found by their idempotency keys. With these records, a replay does not submit them again.
+    With these records, a replay does not submit them again.
     """
     prefix = gathers.key_prefix(task_id)
     receipts = IdempotencyRecord.objects.filter(

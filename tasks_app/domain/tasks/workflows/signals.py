@@ -24,10 +24,7 @@ from tasks_app.wire.strict_json import canonical, parse_document
 def signal(
     principal: Principal, task_id: str, name: str, payload: str, *, key: str, actor: Actor, reason: str | None = None
 ) -> None:
-    """Records a signal. Repeating the idempotency key has no effect. `payload` is JSON text.
-
-    The signal of a task that was replayed goes to its latest replay.
-    """
+    """Records a signal, whose `payload` is JSON text. The signal of a replayed task goes to its latest replay."""
     content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
     identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}

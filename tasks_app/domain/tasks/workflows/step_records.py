@@ -82,10 +82,6 @@ def wait_kind_of_old_worker(result: str | None) -> str | None:
 
 
 def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
-    """Return all steps, waits and signals of a task in the order of their records.
-
-    `awaited_signals` names the signals that the task is waiting for now.
-    """
     if not task.steps:
         return []
     steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")

@@ -278,7 +278,7 @@ def _entry_bytes_sql(tx: Tx) -> str:
 
 
 def entry_bytes(name: str, size: int) -> int:
-    """Returns the size in a message of a step whose result has `size` bytes. It must agree with `_entry_bytes_sql`."""
+    """This must agree with `_entry_bytes_sql`."""
     return size + len(name.encode()) + name.count('"') + name.count("\\") + _ENTRY_BYTES
 
 
@@ -309,7 +309,7 @@ def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Tas
 
 
 def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any]]:
-    """Adds the changed steps to the ledger as one statement. Returns the columns of each task that change with them."""
+    """Returns the columns of each task that change with its steps."""
     changed = [task for task in tasks if task.changed]
     values_of = attrgetter(*_COLUMNS)
     rows = [values_of(task.steps[name]) for task in changed for name in sorted(task.changed)]
@@ -331,11 +331,7 @@ def status_of(states: Container[str]) -> Steps:
 
 
 def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
-    """Returns the columns of a task that change when its `steps` column becomes `status`.
-
-    Only a worker that supports steps may resume a task that has recorded some. So a handler has two rows, which differ
-    in `with_steps`, and such a task moves to the row whose tasks only those workers claim.
-    """
+    """Only a worker that supports steps may resume a task that has some, so the task moves to `with_steps`."""
     if row.steps == status:
         return {}
     changes: dict[str, Any] = {"steps": status.value}
@@ -375,7 +371,7 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
 def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     """Returns the tasks whose steps do not fit into the response to a worker that starts several tasks at once.
 
-    `sessions` maps each task to the session that starts it. Each session gets one response.
+    `sessions` maps each task to the session that starts it.
     """
     sizes = tx.rows(
         f"SELECT task_id, SUM({_entry_bytes_sql(tx)}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",

@@ -72,7 +72,7 @@ class TreeWalk:
         self._roots = roots
 
     def generations(self, canceled_root_ids: Collection[str]) -> Iterator[list[Member]]:
-        """Yields the descendants. It reads a generation only after the caller has handled the previous one."""
+        """Reads a generation only after the caller has handled the previous one."""
         parents = {task_id: task_id for task_id in self._roots} | self._continued_originals()
         # A canceled root may be a debounced call whose work a newer task has taken over.
         merge_ids = merged_calls.merge_ids(canceled_root_ids)
@@ -157,10 +157,7 @@ class TreeWalk:
         return members
 
     def _withdraw(self, merged: Mapping[str, tuple[str, str]]) -> tuple[set[str], dict[str, str]]:
-        """Withdraws the calls that created these tasks. `merged` has the merge and the root of each.
-
-        Returns the shared tasks that other calls still want, and those that no call wants.
-        """
+        """`merged` has each task's merge and root. Returns the shared tasks that other calls want, and the others."""
 
         def withdraw(task_ids: Sequence[str], tx: Tx) -> None:
             for task_id in task_ids:

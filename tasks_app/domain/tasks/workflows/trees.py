@@ -222,7 +222,6 @@ class _Pass:
         return self._cancel_generations(walk, walk.generations(self._canceled_ids & roots.keys()), done, is_over)
 
     def _continue_walk(self, root_id: str, root: Root, done: Cancellations, is_over: Callable[[], bool]) -> bool:
-        """Cancels the remainder of an earlier walk, with its descendants. Returns False if the time ran out."""
         walk = TreeWalk(self._principal, {root_id: root})
         while not (done.descendants and is_over()):
             task_ids = take_remainder(root_id, root)
@@ -291,10 +290,10 @@ class _Pass:
         return done
 
     def _spared_roots(self, rows: Sequence[TaskRow]) -> set[str]:
-        """Withdraws the calls that the cancels mean, and returns the locked roots that must not be canceled.
+        """Withdraws the cancels' calls, and returns the locked roots that must not be canceled.
 
-        Those are the tasks that other calls want, and the children that a tag or a parent selects, but that undo the
-        work of that parent.
+        Those are the tasks that other calls want, and the children that a tag or a parent selects but that undo its
+        work.
         """
         calls_by_task = {
             row.task_id: self._cancels[row.task_id].calls

@@ -1,4 +1,4 @@
-"""Suspends a task until a time, a signal or the end of all its children. It occupies no worker meanwhile.
+"""Suspends a task until a time, a signal or the end of all its children.
 
 Such a task is SCHEDULED like any other that is not due: `available_at` is when its wait ends at the latest, and a sweep
 wakes it. What may end the wait earlier is stored in `orbit_wait`.
@@ -112,7 +112,6 @@ def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
 
 
 def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
-    """Returns `due_at`, or a later time if the task keeps restarting without recording a step or getting a signal."""
     started_at = row.started_at or tx.now_us
     if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + _LONGEST_INTERVAL_US:
         return due_at
@@ -157,7 +156,7 @@ def current(row: TaskRow) -> models.Wait | None:
 
 
 def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:
-    """Returns the newest unfinished child whose ID is at most `up_to`. The default sorts after every ID.
+    """Returns the newest unfinished child whose ID is at most `up_to`.
 
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
     next search can start here. The replay of a child has a newer ID, and becomes the watched child.

@@ -111,7 +111,6 @@ def _has_canceled_ancestor(row: TaskRow) -> bool:
 
 
 def _use_retry(inquiry: Inquiry) -> bool:
-    """Counts a restart of the task or step. Returns False if none is left."""
     retries: dict[str, int] = json.loads(inquiry.retries)
     name = inquiry.step or ""
     used = retries.get(name, 0)

@@ -82,10 +82,7 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
 
 
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
-    """Records that the inquiry is being asked now, and when to ask again if no answer arrives.
-
-    A RESTORED inquiry takes its real kind and its waiting time from what this worker declares for the handler.
-    """
+    """A RESTORED inquiry takes its real kind and its waiting time from what this worker declares for the handler."""
     declared = respondent.handlers[inquiry.handler_ref]
     if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
         inquiry.kind, inquiry.after_ms = declared.kind.value, declared.reconcile_after_ms or 0

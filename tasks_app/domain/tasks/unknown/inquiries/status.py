@@ -23,7 +23,7 @@ def is_being_checked(task_id: str) -> bool:
 def start_waiting_for_workers(tx: Tx) -> None:
     """Makes the untouched inquiries about restored tasks due from now, so that they do not count as overdue.
 
-    A server calls this when it starts. Between a recovery and the first start, no worker could take them.
+    Between a recovery and the first start, no worker could take them.
     """
     # Asking a worker moves `due_at`, so an inquiry is untouched while that still equals `opened_at`.
     waiting = Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__lte=tx.now_us, due_at=F("opened_at"))

@@ -1,7 +1,6 @@
 """Runs the lifecycle's periodic work: heartbeats, recovery and notifications.
 
-Every process that may submit a download needs a heartbeat and the recovery. A server runs them in
-`LifecycleMaintenance`. In a plain WSGI process, `current_owner` starts them at the first submission.
+Every process that may submit a download needs a heartbeat and the recovery.
 """
 
 import threading

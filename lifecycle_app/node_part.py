@@ -1,4 +1,4 @@
-"""Starts and stops the lifecycle app's part of a server process, in the order that `startup.py` enforces."""
+"""Starts and stops the lifecycle app's part of a server process."""
 
 import asyncio
 from collections.abc import Callable, Collection

@@ -131,7 +131,6 @@ class Generation:
         if existing is not None and existing.state != IntentState.DELETED:
             raise _already_exists(state=existing.state, operation_id=existing.operation_id)
         if existing is None and has_row:
-            # A download that was inserted directly into the database has a row but no intent. It counts as submitted.
             raise _already_exists(state=IntentState.SUBMITTED.value)
         return existing
 

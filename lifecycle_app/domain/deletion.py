@@ -19,7 +19,7 @@ from tasks_app.errors import FailedPrecondition, NotFound
 
 
 def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
-    """Marks the intent as DELETE_PENDING. The delete command is sent to the storage node after the commit.
+    """Marks the intent as DELETE_PENDING.
 
     A repeated request keeps the same delete id, and makes the node try again if it has reported a failure.
     """

@@ -1,7 +1,7 @@
 """Stores a notification when a download's status changes, and sends it to a webhook after the commit.
 
 A notification is stored in the transaction of the change, so a crash loses nothing, and a slow receiver blocks no
-request. The event feed reads them all. One that is still to be posted has a `next_attempt_at`.
+request.
 
 The notifications of one gid have rising ids, and each is posted only after its predecessor is delivered.
 """
@@ -61,6 +61,7 @@ def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]], *, unchanged_gid
 def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
     announced: set[tuple[str, str]] = set()
     newest_ids: dict[int, str] = {}
+    # The intents are locked, so no other transaction adds notifications for them.
     for batch in limits.batches(sorted({intent.gid for intent in intents})):
         rows = of_gids(intents[0].namespace_id, batch)
         for notification_id, gid, operation_id, status in rows.values_list("pk", "gid", "operation_id", "status"):

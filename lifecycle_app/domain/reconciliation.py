@@ -39,10 +39,10 @@ class Right(Enum):
 
 @dataclass(frozen=True)
 class Verdict:
-    """The operation that the operator saw, their decision, and the reason.
+    """An operator's decision about the operation as they saw it.
 
-    REASSIGN changes neither the operation id nor the state, so a repeated request would move the download twice.
-    `seen_storage_node_id` prevents that. It is `""` if the download had no storage node, and None skips the check.
+    REASSIGN changes neither the operation id nor the state, so `seen_storage_node_id` keeps a repeat from moving the
+    download twice. It is `""` if the download had no storage node, and None skips the check.
     """
 
     namespace_id: str

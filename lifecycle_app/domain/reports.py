@@ -52,11 +52,7 @@ def decide(
     *,
     adoptable: bool = True,
 ) -> Decision:
-    """Returns the effect of `entry`, sent by `storage_node_id`. `revision` is None for a legacy message.
-
-    A row without an intent gets one with the entry's operation id. `adoptable` is false if that is impossible, because
-    another gid's intent has this id.
-    """
+    """`revision` is None for a legacy message. `adoptable` is false if another gid's intent has the entry's id."""
     if intent is not None and intent.state == IntentState.DELETED:
         return IgnoredBecause.TOMBSTONE
     if task is None:

@@ -1,8 +1,4 @@
-"""The two records of a download: its intent and its visible row.
-
-Requesting a deleted gid again reuses its intent. The column `tombstone` then keeps the old values, so that they can be
-put back if the new submission does not take place.
-"""
+"""The two records of a download: its intent and its visible row."""
 
 from collections.abc import Iterable
 from typing import Self, TypeVar

@@ -1,9 +1,7 @@
 """Encodes and decodes the frames that Orbit exchanges with storage nodes.
 
-A frame is `[type 1 byte][length 4 bytes, big endian][JSON, UTF-8]`.
-
-A decoder accepts bytes in arbitrary chunks and returns complete frames. It validates a frame by its five header bytes,
-so an unknown type or an excessive length is rejected before any memory is used for the body.
+A frame is `[type 1 byte][length 4 bytes, big endian][JSON, UTF-8]`. An unknown type or an excessive length is rejected
+before any memory is used for the body.
 """
 
 import struct

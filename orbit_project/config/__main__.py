@@ -1,6 +1,6 @@
 """`python -m orbit_project.config`: validates the settings in the environment without loading Django.
 
-The SDK runs it for `manage.py check`. It prints one line for each problem and exits with status 1.
+It prints one line for each problem and exits with status 1.
 """
 
 import os

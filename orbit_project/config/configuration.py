@@ -342,7 +342,7 @@ class Configuration:
         return _complete(self.given, http_addr=address, database_url=self.database_url)
 
     def describe(self) -> list[dict[str, Any]]:
-        """Every setting as `manage.py orbit_settings` shows it. Of secrets it says only whether they are set."""
+        """Of secrets, this says only whether they are set."""
         return [_described(variable, self) for variable in VARIABLES]
 
 
@@ -451,10 +451,7 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 
 
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
-    """Builds and checks the configuration from the parsed variables `given`. Raises ConfigurationError.
-
-    `overrides` take precedence over `given`, but do not count as set by the environment.
-    """
+    """`overrides` take precedence over `given`, but do not count as set by the environment."""
     configuration = _with_defaults(given, overrides)
     _require_mandatory_settings(configuration)
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:

@@ -1,7 +1,4 @@
-"""Configures logging: structlog in front of the standard library, one line per event on stderr.
-
-Libraries log through `logging`, and Orbit through structlog. Both kinds of record end in the same renderer.
-"""
+"""Configures logging: structlog in front of the standard library, one line per event on stderr."""
 
 import contextlib
 import logging

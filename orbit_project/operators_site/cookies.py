@@ -26,7 +26,6 @@ def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], Http
     is_forwarded = request.path_info.startswith("/admin/") and logins.HEADER in request.headers
     if not (is_forwarded or prefix):
         return respond(request)
-    # A project that forwards requests uses Django's names, and renames the cookies for the browser itself.
     own_name_prefix = settings.COOKIE_PREFIX
     client_name_prefix = "" if is_forwarded else _PROXIED_NAME_PREFIX
     request.COOKIES = {

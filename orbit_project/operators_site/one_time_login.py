@@ -49,7 +49,6 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
     user = User.objects.filter(pk=signed["user"], is_superuser=True, is_active=True).first()
     if user is None or _last_login(user) != signed["last_login"]:
         raise Http404
-    # If two requests use the link at once, only one of them updates the row.
     if User.objects.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:
         raise Http404
     login(request, user, backend="django.contrib.auth.backends.ModelBackend")

@@ -118,7 +118,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return super().changelist_view(request, context)
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
-        """Gives each row the list's query string, for the link of its `row_button`."""
         change_list = super().get_changelist_instance(request)
         for row in change_list.result_list:
             row.list_query = request.GET.urlencode()
@@ -144,6 +143,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
+        """Allows no sorting, because lists are paged in the order of `keyset`."""
         return ()
 
     def get_list_select_related(self, request: HttpRequest) -> Any:
@@ -274,7 +274,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return EMPTY
 
     def authorize(self, request: HttpRequest, *rights: Enum) -> None:
-        """Raises PermissionDenied unless the user can view this model and has all of `rights`."""
         if not self.has_view_permission(request) or not all(map(operator_of_request(request).may, rights)):
             raise PermissionDenied
 

@@ -13,6 +13,8 @@ from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
 
 class CreateForm(ActionForm):
+    """Sets `request` before `prepare()` runs, so that a subclass can offer only the operator's own tenants."""
+
     def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
         self.request = request
         super().__init__(*args, target=None, **kwargs)

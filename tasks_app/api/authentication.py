@@ -31,7 +31,7 @@ def authenticate(request: HttpRequest) -> Principal:
     token = _token(request)
     try:
         if token is None:
-            raise Unauthenticated()
+            raise Unauthenticated()  # raised inside the `try`, so that a missing token counts as a failure too
         principal = credentials.authenticate(token)
     except Unauthenticated:
         blocked_ms = failures().count(request.META.get("REMOTE_ADDR", ""))

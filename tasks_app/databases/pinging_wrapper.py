@@ -11,8 +11,6 @@ IDLE_SECONDS_BEFORE_PING = 3.0
 
 
 class PingingWrapper(PooledWrapper):
-    """The base class of the PostgreSQL and MySQL backends, whose connections can break while they are idle."""
-
     _used_at = 0.0
 
     def get_autocommit(self) -> bool:

@@ -51,10 +51,7 @@ class CommitOutcomeUnknown(Exception):
 
 
 class Restart(OperationalError):
-    """Raised in a transaction that relied on outdated knowledge, such as a cached list of count parts.
-
-    `run_transaction` rolls back, calls `prepare` to bring that knowledge up to date, and runs the transaction again.
-    """
+    """Makes `run_transaction` roll back, call `prepare` and run again, because some cached knowledge was outdated."""
 
     def __init__(self, reason: str, prepare: Callable[[], None]) -> None:
         super().__init__(reason)
@@ -64,7 +61,7 @@ class Restart(OperationalError):
 class Tx:
     """A cursor that provides raw SQL for hot paths, the database clock and after-commit callbacks.
 
-    `run_transaction` makes one for each try. `reading` makes one outside a transaction, whose callbacks never run.
+    `reading` makes one outside a transaction, whose callbacks never run.
     """
 
     def __init__(self) -> None:
@@ -228,8 +225,7 @@ def run_transaction[T](
     commit took effect, in a transaction of its own and with a locking read, which waits for the lost one to end.
     `within_seconds` limits the lock waits and retries of `fn`, but not those of `on_unknown`.
 
-    Raises CommitOutcomeUnknown if `on_unknown` is needed but is missing or cannot reach the database. Raises
-    OperationalError if the database cannot be reached or the tries or their time are used up, and whatever `fn` raises.
+    Raises CommitOutcomeUnknown if `on_unknown` is needed but is missing or cannot reach the database.
     """
     connection = connections[DATABASE]
     backend = backend_of(connection)

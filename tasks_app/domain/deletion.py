@@ -41,6 +41,7 @@ def delete_plan(
         plan, _ = plans.find(caller, plan_id)
         if plan.deleted_at is not None:
             return
+        # The first read took no lock, because a locking `find` raises NotFound for a deleted plan.
         plan, _ = plans.find(caller, plan_id, lock=True)
         if _is_declared_by_running_worker(tx, plan):
             message = (
@@ -68,6 +69,7 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         if queue.deleted_at is not None:
             return queue
         objections = list(_plans_in_the_way(caller, queue))
+        # This locks the queue and adds the servers' count parts to its row, so the next read has the exact counts.
         count_parts.close(tx, [queue_id])
         queue = queues.get(caller, queue_id, lock=True)
         objections += _tasks_in_the_way(queue)

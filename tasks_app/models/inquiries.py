@@ -56,5 +56,4 @@ class Inquiry(models.Model):
         """A check that began before this time cannot prove NOT_DONE, because the work may still take effect."""
         if self.kind == InquiryKind.ATOMIC:
             return self.opened_at  # The worker that answers prevents the old attempts from committing.
-        # Before this time, the attempt may still be running, or an external call that it made may still arrive.
         return max(self.heard_at + timedelta(milliseconds=self.after_ms), self.runs_until)

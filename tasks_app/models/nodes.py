@@ -1,4 +1,4 @@
-"""Models of Orbit's nodes (the server processes that share a database), and of two single rows that they share."""
+"""Models of Orbit's servers, and of two single rows that they share."""
 
 from django.db import models
 

@@ -70,6 +70,7 @@ class Plan(models.Model):
 
     @property
     def shown_name(self) -> str:
+        """Returns the name to display. Deleting a plan overwrites `name`, so that a new plan can use it."""
         return self.deleted_name or self.name
 
 

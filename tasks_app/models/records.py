@@ -21,10 +21,7 @@ class Operation(models.TextChoices):
 
 
 class IdempotencyRecord(models.Model):
-    """Remembers an accepted request by its idempotency key, so that a repeat gets the same answer (the receipt).
-
-    `digest` tells a repeat from a different request with the same key. `call_digest` shows which parts of them differ.
-    """
+    """Remembers an accepted request by its idempotency key, so that a repeat gets the same answer (the receipt)."""
 
     record_id = IdField(primary_key=True, db_comment="time-ordered, so that pruning can scan the primary key")
     namespace = Reference(Namespace, db_comment="the namespace that it belongs to")

@@ -7,8 +7,7 @@ from django.db import models
 from tasks_app.fields import IdField, InstantField
 from tasks_app.observability.tallies import COUNTED, RUN_BUCKETS_MS, WAIT_BUCKETS_MS
 
-# The names of the counters of `Throughput` and, below, of `RunTally`. Together they have the order of the lists in
-# which `observability/tallies.py` counts in memory.
+# With the counters of `RunTally` below, these have the order of the lists in `tallies.Tallies`.
 COUNTER_COLUMNS: Final = (
     *(event.value.lower() for event in COUNTED),
     *(f"waited_{limit}_ms" for limit in WAIT_BUCKETS_MS),

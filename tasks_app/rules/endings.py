@@ -1,10 +1,6 @@
 """Decides the next state of a RUNNING task when its attempt reports an outcome or its lease expires.
 
 `ending_of` implements the table in docs/reference/task-states.md.
-
-The retry mode SAFE allows any retry, ON_REQUEST only one that the task asks for, and NEVER none. After a loss, a SAFE
-or atomic task may be retried, and any other becomes UNKNOWN. A task with a reconcile function or an open step becomes
-UNKNOWN even if it is SAFE.
 """
 
 from dataclasses import dataclass, replace
@@ -20,6 +16,8 @@ DRAIN_EXPIRED = "DRAIN_EXPIRED"  # the code of a LOST report for an attempt that
 
 
 class StopReason(Enum):
+    """Why the attempt should stop: the rows of the table. If several apply, the first takes precedence."""
+
     CANCEL = "cancel requested"
     DEADLINE = "deadline passed"
     ATTEMPT_TIMEOUT = "attempt time-out passed"
@@ -39,6 +37,8 @@ class Report(StrEnum):
 
 @dataclass(frozen=True)
 class Running:
+    """The relevant columns of a RUNNING task. `attempts` counts its starts, including the current one."""
+
     retry: RetryPolicy
     attempts: int
     max_attempts: int

@@ -1,8 +1,4 @@
-"""The values of inquiries that pass between the protocol and the domain, and the schedule for asking again.
-
-The inquiry's kind says where the answer is. For ATOMIC, it is in a completion record. For TASK and STEP, the reconcile
-function of the task or step finds it. RESTORED is for a task that may have run before a restore.
-"""
+"""The values of inquiries that pass between the protocol and the domain, and the schedule for asking again."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

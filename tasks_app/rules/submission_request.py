@@ -1,6 +1,6 @@
 """Parses and validates a submitted task, and computes the digest that identifies a repeated submission.
 
-`shared/task_fields.py` declares its fields. Validation has three stages:
+`TaskRequest` declares its fields. Validation has three stages:
 - Structure (`read_task`, `read_batch`): fields, JSON types, `null` and encodings. An error rejects a whole batch.
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
@@ -175,11 +175,7 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
 
 
 def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
-    """Returns a digest that hashes the call and each option separately (see `shared/call_digests.py`).
-
-    Unlike `digest`, it shows which parts of two requests differ. It is None unless the request is the call of a Django
-    task or an App task.
-    """
+    """Unlike `digest`, this shows which parts of two requests differ. It is None except for Django and App tasks."""
     # Such a call is a JSON object with the member "kwargs". Testing the text first spares parsing most other payloads.
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None

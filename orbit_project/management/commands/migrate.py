@@ -1,7 +1,7 @@
 """Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables.
 
-A *migration lock* lets one process migrate at a time. A migration can also fail to lock its table, because running
-servers use it. The command then releases the migration lock, pauses, and tries again with the migrations that are left.
+A migration can also fail to lock its table, because running servers use it. The command then releases the migration
+lock, pauses, and tries again with the migrations that are left.
 
 A migration with `needs_stopped_servers = True` makes the command refuse to begin while a server is running.
 """
@@ -63,7 +63,6 @@ class Command(DjangoMigrate):
         for receiver in (check_servers, prepare_plan):
             pre_migrate.connect(receiver, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
         try:
-            # `long_statements` replaces a server's short timeouts, which a migration of a large table would exceed.
             with backend_of(connection).long_statements(), connection.execute_wrapper(waits):
                 self._migrate_when_tables_are_free(connection, waits, options)
         except MigrationLockTimeout:

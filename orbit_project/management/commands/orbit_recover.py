@@ -1,8 +1,5 @@
 """`manage.py orbit_recover`: makes a database that was restored from a backup safe to use.
 
-A backup lacks the tasks that were accepted after it, and does not show which of its own tasks have run since. The
-projects' outboxes still have the entries of the lost tasks.
-
 The *objections*, the reasons why the command must not run, are reported together, mostly with the exit status 2. The
 status is 3 if some tasks could not be recovered. A backup that was loaded in a new place is a copy, which the recovery
 confirms.

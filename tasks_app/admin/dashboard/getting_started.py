@@ -148,10 +148,7 @@ def _belongs_to_project(namespace: Namespace) -> bool:
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
-    """Returns the objects that the steps refer to.
-
-    The steps are about a queue with unfinished tasks, or else continue from the object that was added last.
-    """
+    """Returns the objects of a queue with unfinished tasks, or else continues from the object that was added last."""
     application_ids = operator.application_ids
     application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", application_ids).first()
     namespace = filter_by_tenants(Namespace.objects.order_by("-pk"), "application_id", application_ids).first()

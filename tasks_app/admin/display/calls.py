@@ -178,7 +178,6 @@ def _visible(text: str) -> str:
 
 
 def _decoded(match: re.Match[str]) -> str:
-    """Decodes a run of Unicode escapes. An escape of two characters, such as that of a line break, is kept."""
     escape = match.group()
     # Encoding the decoded text again leaves letters as they are, but keeps quotes and control characters escaped.
     return json.dumps(json.loads(f'"{escape}"'), ensure_ascii=False)[1:-1] if escape[2:] else escape

@@ -13,7 +13,6 @@ from django.utils.translation import get_language, gettext, gettext_lazy, gettex
 
 from tasks_app.states import TaskState
 
-# The state SCHEDULED also covers tasks that wait for a signal, child tasks or the end of a sleep.
 _SCHEDULED: Final = gettext_noop("Scheduled or waiting")
 MODELS: Final = {
     "attempt": (gettext_noop("attempt"), gettext_noop("Attempts")),  # "attempts" is a task's number of attempts

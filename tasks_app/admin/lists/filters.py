@@ -129,10 +129,7 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
 
 
 def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = False) -> list[int]:
-    """Returns the IDs of the handlers with this name, in the namespaces that the user may see.
-
-    `send` finds all versions, and `send@v2` only that one. With `in_any_module`, `send` also finds `shop.tasks.send`.
-    """
+    """`send` finds all versions, and `send@v2` only that one. With `in_any_module`, it also finds `shop.tasks.send`."""
     handler, at, version = name.rpartition("@")
     named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
     if in_any_module:
@@ -142,8 +139,6 @@ def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = Fal
 
 
 class OnlyFilter(admin.SimpleListFilter):
-    """A filter with one choice. It keeps the rows that meet `condition`, unless a subclass overrides `only`."""
-
     condition: Q
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
@@ -199,7 +194,6 @@ class UnresponsiveFilter(OnlyFilter):
 
 
 def annotate_now(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Annotates the rows with the current time (`now_us`), so that `heartbeat_age` needs no query per row."""
     return rows.annotate(now_us=Value(database_now_us(), output_field=BigIntegerField()))
 
 

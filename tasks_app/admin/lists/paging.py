@@ -1,7 +1,6 @@
 """Pages through lists of any length by key, without COUNT or a growing OFFSET.
 
-A page is a range of keys, so its URL can be shared, and new rows do not shift it. Django calls `get_queryset`, in which
-the filters and the search fill in the `Scan`, and then `get_results`, which reads one window.
+A page is a range of keys, so its URL can be shared, and new rows do not shift it.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -111,8 +110,8 @@ class KeysetPaginator(InfinitePaginator):
 class KeysetChangeList(ChangeList):
     """A change list that pages by key.
 
-    Templates such as `orbit/paging.html` read its attributes. Each `…_address` is the query string of a link, or None.
-    `scanned_rows` is set only if the scan reached its limit before the page was full.
+    Each `…_address` is the query string of a link, or None. `scanned_rows` is set only if the scan reached its limit
+    before the page was full.
     """
 
     first_address: str | None = None
@@ -228,7 +227,7 @@ class KeysetChangeList(ChangeList):
         for row in rows:
             keep_last_day_in_utc(row)
             row.shows_namespace = not has_one_namespace(request)
-            row.listed_at_us = now_us  # Relative times use the database's clock (see `display/columns.py`).
+            row.listed_at_us = now_us  # Relative times use the database's clock.
         self.model_admin.complete(rows)
         self.result_list = rows
         self.result_count = self.full_result_count = len(rows)  # If they differ, the theme offers to show all rows.

@@ -152,10 +152,7 @@ def actor_named(name: str) -> Q:
 
 
 def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
-    """Finds the `visible` rows that meet any of the conditions, with one index lookup for each.
-
-    A condition with few matches is replaced by their primary keys. For one with too many, the list scans.
-    """
+    """Finds the `visible` rows that meet any of the conditions, with one index lookup for each."""
     model = visible.model
     keys: list[Any] = []
     broad: list[Q] = []
@@ -187,5 +184,6 @@ def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
 
 
 def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:
+    """Returns one column of all rows, or None if there are more than `INLINE_MAX`."""
     values = list(rows.order_by().values_list(column, flat=True)[: INLINE_MAX + 1])
     return values if len(values) <= INLINE_MAX else None

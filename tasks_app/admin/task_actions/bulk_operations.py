@@ -90,12 +90,10 @@ class BulkOperationAdmin(OrbitModelAdmin):
 
     def complete(self, rows: list[Any]) -> None:
         for operation in rows:
-            # A first part that is not full has no others, which saves the query for them.
             has_one_part = operation.selected < bulk.PART_MAX
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
-        """Returns the first part of each operation that the operator may see."""
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
         rows = rows.filter(part=0).defer("selection", "results")
         own_applications = application_ids(request)
@@ -132,7 +130,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         context = _summary(progress) | _results_page(request, progress)
         context["list_query"] = request.GET.get(LIST_FILTERS, "")
         if not progress.remaining:
-            clear_attention_cache()
+            clear_attention_cache()  # the page stops refreshing, so the menu must have its final counts
         return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)
 
 

@@ -215,7 +215,6 @@ class BulkSelectionPages(OrbitModelAdmin):
         column.
         """
         action = _ACTIONS[verb]
-        # For a tag with many tasks, `in_states` may name their IDs. That speeds up the query and keeps its result.
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
         # If the list shows the dead letters, a replay uses their index too, as a dismissal always does.
@@ -237,7 +236,6 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
-        """Stores the confirmed operation and returns its ID, or None if no task is left to cancel."""
         revisions, left_out = selection.revisions, 0
         if _is_large(selection):
             tasks = self._large_selection(request, listing, selection)
@@ -316,7 +314,7 @@ def _store_cancel_by_filter(
     """Stores a cancel of the selected tasks, and a standing cancel for the matching calls that are still in outboxes.
 
     Follow-up tasks of canceled tasks are left out, because a repeated cancel would otherwise stop the reaction to the
-    first one. If no task remains, it stores only the standing cancel, and returns None instead of the operation's ID.
+    first one.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, standing_cancel = standing_cancel_of(

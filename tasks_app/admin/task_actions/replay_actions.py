@@ -123,6 +123,7 @@ def _has_correctable_signal(task: Task) -> bool:
     return _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals())
 
 
+# These two are not added with the decorator, because they are of a subclass of `AdminAction`.
 ACTIONS += [
     EditingReplay(
         "edit-and-replay",

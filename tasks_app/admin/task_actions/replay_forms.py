@@ -64,6 +64,7 @@ def _caution(task: Task) -> str:
 
 
 def _repeated_by_starting_over(records: Records, *, has_children: bool) -> str:
+    """Names the work that must not run twice. It is empty if starting over needs no confirmation."""
     warnings: list[StrOrPromise] = []
     if once_only := records.once_only():
         warnings.append(_("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)})

@@ -79,10 +79,7 @@ class BoundedJson(fields.Json):
 
 
 def indent_stored_json(form: forms.Form, name: str, stored: str) -> None:
-    """Fills the form's `BoundedJson` field `name` with a stored document, indented.
-
-    A form that is shown again already has the operator's edits as its initial value. Those are indented instead.
-    """
+    """Indents the stored document, or the operator's edits if the form is being shown again."""
     field = cast(BoundedJson, form.fields[name])
     form.initial[name] = field.edit(stored, shown=form.initial.get(name))
 

@@ -1,8 +1,4 @@
-"""Serves the page of halted sequences, and builds what a task's page shows of its sequence.
-
-If its head fails, a sequence is *halted* until an operator replays or dismisses that task, unless the task has
-`sequence_on_failure="continue"`.
-"""
+"""Serves the page of halted sequences, and builds what a task's page shows of its sequence."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

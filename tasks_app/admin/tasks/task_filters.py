@@ -60,24 +60,19 @@ def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:
-    """Returns the IDs of the queues that the list covers.
-
-    The indexes that contain the state begin with the queue, so a condition on the state must name these queues.
-    """
+    """The indexes that contain the state begin with the queue, so a condition on the state must name these queues."""
     namespaces = listed_namespace_ids(request)
     queues = Queue.objects.all() if namespaces is None else Queue.objects.filter(namespace_id__in=namespaces)
     return list(queues.values_list("queue_id", flat=True))
 
 
 def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
-    """Returns `scope`, a condition on the first columns of `index`, and makes the list scan only that part of it."""
     mark_indexed(request)
     scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
     return scope
 
 
 def _has_many_entries(index: str, scope: Q) -> bool:
-    """Returns whether so many tasks in the index meet `scope` that sorting them by ID for each page is too slow."""
     tasks = using_index(Task.objects.filter(scope), index).order_by()
     return tasks[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
 

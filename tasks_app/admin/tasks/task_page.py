@@ -268,6 +268,7 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
 
 
 def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
+    """Names the task. A Celery task's call includes its arguments, because they are hard to find in its payload."""
     celery_id = calls.celery_id(task.handler, key, task.payload)
     shows_arguments = celery_id and may_read and not task.is_sensitive
     return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}

@@ -1,7 +1,6 @@
 """Searches tasks by ID, key, tag, handler, argument, payload or error.
 
-Each `_by_…` function is one search mode. A scan could need many pages to reach an old task, so a mode first looks in an
-index where it can. If it finds few tasks, it names their IDs, and otherwise it says how to shorten the scan.
+A scan could need many pages to reach an old task, so a mode first looks in an index where it can.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Builds the Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list.
+"""Builds the Child tasks, Logs and Events tabs of a task's page.
 
 The SDK records every kind of entry as a step. Their events would all read "Step completed", so the Events tab looks up
 what each record stands for.

@@ -162,6 +162,7 @@ class Timeline:
     @cached_property
     def _attempts(self) -> dict[int, Attempt]:
         """This page's attempts, the one before them for the first queueing time, and the latest for `_stopped_at`."""
+        # No attempt has the number 0, so an empty page adds none.
         numbers = [item.attempt for item in self.page] or [0]
         is_needed = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
         attempts = Attempt.objects.filter(is_needed, task_id=self.task.task_id).defer("result")

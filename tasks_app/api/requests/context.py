@@ -50,6 +50,7 @@ def child_traceparent(traceparent: str | None) -> str | None:
 
 
 def log_fields(*, request_id: str | None, traceparent: str | None, client_id: str | None) -> dict[str, str]:
+    """The ids in a request's log lines. `traceparent` must be valid; `client_id` is omitted if it is not."""
     fields = {} if request_id is None else {"request_id": request_id}
     if traceparent is not None:
         fields["trace_id"] = traceparent.split("-")[1]

@@ -28,6 +28,7 @@ _LISTS_OF_TASKS = ("holders", "unknown_children")
 
 
 def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False) -> Document:
+    """Returns the document of a whole task. A hidden payload is null, because the schema requires that member."""
     (view,) = tasks(principal, [view])
     if view.is_sensitive and not reveal:
         view = replace(view, payload=None)

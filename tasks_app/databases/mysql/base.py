@@ -1,4 +1,4 @@
-"""The MySQL and MariaDB backend. It extends Django's with fewer round trips and checks of idle connections.
+"""The MySQL and MariaDB backend.
 
 Django needs three round trips to open and end a transaction. Here the SET statements are the next statement's preamble,
 so only COMMIT needs one of its own.

@@ -1,6 +1,6 @@
 """Session variables that protect every MySQL or MariaDB connection from the server's defaults and `init_connect`.
 
-None of them needs a privilege. The module `checks` verifies the settings that a session cannot change.
+None of them needs a privilege.
 """
 
 from typing import Final

@@ -88,7 +88,7 @@ def is_out_of_date(tx: Tx, changes: KeyChanges) -> bool:
 def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
     """Builds the rows of keys whose tasks were written without a ledger, as in a change of the namespace's policy."""
     changes = KeyChanges()
-    changes.note_new_task(queue_id)
+    changes.note_new_task(queue_id)  # so that the queue is marked as having fairness keys
     for key in keys:
         sql = (
             "SELECT DISTINCT lane, handler_ref, tier FROM orbit_task"

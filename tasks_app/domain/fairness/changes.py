@@ -46,6 +46,8 @@ class QueueChanges:
 
 
 class KeyChanges:
+    """The changes of one transaction, by queue. `bool()` of it is False if the transaction touches no key."""
+
     def __init__(self) -> None:
         self.queues: defaultdict[str, QueueChanges] = defaultdict(QueueChanges)
         self._round_robins: dict[str, RoundRobin] = {}

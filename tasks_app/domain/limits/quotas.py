@@ -147,6 +147,7 @@ class StartBudget:
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:
+        """Returns the earliest time at which this many starts are available. They must fit into the bucket."""
         missing = starts * self.per_us - self.level_now(now_us)
         if missing <= 0:
             return now_us

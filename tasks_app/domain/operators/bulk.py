@@ -138,6 +138,7 @@ def confirm(
     _require_own(operator, namespaces.values())
     reason = clean_reason(reason)
     options = {"priority": priority, "children": children, "decision": decision}
+    # A repeated request must have the same values in these columns.
     request_columns = {"verb": verb, "actor": operator.name, "reason": reason, **options}
     ordered_ids = list(seen)
     if verb is BulkVerb.REPLAY:

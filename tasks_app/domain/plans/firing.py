@@ -255,6 +255,7 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | N
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
+    """Locks a plan and returns its active version and next fire time. Uses raw SQL because it runs for every firing."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{tx.dialect.for_update()}"
     return tx.row(sql, [plan_id]) or (None, None)
 

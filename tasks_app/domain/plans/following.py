@@ -44,6 +44,10 @@ def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[Declar
 def _outdated(
     caller: Principal, queue_of: Mapping[str, str | None], changed: History
 ) -> Iterator[tuple[str, str, PlanDefinition]]:
+    """Yields the ID, the new name and the new definition of each plan that must move.
+
+    `queue_of` has each task's declared queue, by the task's current name. `changed` has the task names to check.
+    """
     queue_ids = _usable_queue_ids(caller)
     run_time_plans = Plan.objects.filter(namespace_id=caller.namespace_id, source=None, deleted_at=None)
     active = run_time_plans.filter(version_set__version=F("active_version")).annotate(text=F("version_set__definition"))
@@ -74,6 +78,7 @@ def _outdated(
 
 
 def _usable_queue_ids(caller: Principal) -> dict[str, str]:
+    """Returns the IDs of the queues in the caller's scope, by name and by ID, because a task may declare either."""
     queue_ids = {}
     for queue_name, queue_id in queues_by_name(caller.namespace_id).items():
         if caller.in_scope(queue_id):

@@ -146,6 +146,7 @@ def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
 
 
 def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
+    """Finds the servers without a recent heartbeat. `tenants` is ignored, because every server serves all tenants."""
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
     return _summarize(silent, "heartbeat_at", names=("node_id",))
 

@@ -27,4 +27,5 @@ def held_keys(tenants: Tenants = None) -> AttentionSummary:
 def _summarize(held: QuerySet[Any], names: Sequence[str]) -> AttentionSummary:
     found = list(held.order_by("-held_until").values_list("held_until", *names)[: COUNTED_MAX + 1])
     ends_at = from_datetime(found[0][0]) if found else None
+    # Nothing records when a hold began, so `oldest_at` is None.
     return AttentionSummary(len(found), None, tuple(" / ".join(parts) for _until, *parts in found), ends_at=ends_at)

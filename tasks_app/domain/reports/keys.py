@@ -157,7 +157,7 @@ def _loads_sql(tx: Tx, condition: str) -> str:
     """
     selects = []
     for state in _ACTIVE:
-        if state == TaskState.READY:
+        if state == TaskState.READY:  # This state comes first, so its SELECT names the columns.
             columns = "COUNT(*) AS ready, 0 AS running, MIN(available_at) AS oldest_at"
         else:
             columns = "0, COUNT(*), NULL"

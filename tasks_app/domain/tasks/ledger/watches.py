@@ -162,6 +162,7 @@ def _record_failures(tx: Tx, task_ids: Collection[str]) -> Query:
 
 
 def remember_versions(versions: Mapping[int, str]) -> None:
+    """Caches the versions of these handlers, so that the end of a task needs no query for its own."""
     if len(_versions) > _CACHE_SIZE_MAX:
         _versions.clear()
     _versions.update(versions)

@@ -218,5 +218,6 @@ def update_statement(tx: Tx, sequences: Collection[SequenceRow]) -> Query:
 
 
 def hand_over(tx: Tx, from_id: str, to_id: str, due_at: int | None = None) -> bool:
+    """Gives one task's place in a locked sequence to another. Returns False if it has none."""
     sql = "UPDATE orbit_sequence_place SET task_id = %s, due_at = %s WHERE task_id = %s"
     return tx.execute(sql, [to_id, due_at, from_id]) > 0

@@ -167,6 +167,7 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
 
 
 def sequence(namespace_id: str, since: int = 0) -> int:
+    # No position comes after `_POSITION_MAX`, so this asks only for unsequenced events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
     # If the outcome of COMMIT is unknown, a full batch is reported. The caller then calls again, which is safe whether

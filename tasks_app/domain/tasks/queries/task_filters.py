@@ -134,6 +134,7 @@ def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> lis
 
 
 def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
+    """Returns a condition that names all queues of the namespace, so that the index can seek the states in each."""
     queues_sql = "SELECT queue_id FROM orbit_queue WHERE namespace_id = %s"
     with reading() as tx:
         # With a subquery for the queues, MariaDB can seek only one state. For several, it would read all tasks of each

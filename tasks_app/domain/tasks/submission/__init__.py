@@ -1,4 +1,4 @@
-"""Accepts or refuses submitted tasks. Start with `submission.py`.
+"""Accepts or refuses submitted tasks. Start with `accept_some`.
 
 A submission's `key` is its idempotency key. The key's *record* stores a *digest* of the request, so the same key with
 the same digest is a *duplicate*, and with another digest a conflict. A *receipt* names the accepted task.

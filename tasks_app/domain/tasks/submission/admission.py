@@ -122,7 +122,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 submission = replace(submission, after_insert=accepted.after_insert)
             proposed = NewTask(submission, accepted.task, accepted.canceled_by)
             new = _note_new_task(tx, snapshot, proposed, accepted.receipt, added_by_queue)
-            if new is None:
+            if new is None:  # It fits only if the earlier candidates do not commit, so a later call decides.
                 break
             new_by_key[submission.key] = new
         outcomes.append(accepted)
@@ -137,6 +137,10 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
 def _note_new_task(
     tx: Tx, snapshot: Snapshot, new: NewTask, receipt: Receipt, added_by_queue: Counter[str]
 ) -> NewTask | None:
+    """Adds a task to its debounce group, its unique key and `added_by_queue`, so that later candidates see it.
+
+    Returns the task to insert, or None if the earlier candidates have left no room for it under a quota.
+    """
     submission, task, canceled_by = new
     if canceled_by is not None:
         snapshot.unique_keys.add(submission.request, receipt, ends_at_once=True)

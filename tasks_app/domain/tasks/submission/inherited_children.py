@@ -85,6 +85,7 @@ def _lock_if_never_started(tx: Tx, child_id: str, *, before: int) -> TaskRow | N
 
 
 def _link_as_replay(child: TaskRow, tx: Tx, task: TaskView) -> None:
+    """Makes the new task the child's replay, so that it counts in its place and nobody submits that child again."""
     Task.objects.filter(pk=task.task_id).update(replayed_from=child.task_id)
     ledger = Ledger(tx)
     data = {"replayed_as": task.task_id}

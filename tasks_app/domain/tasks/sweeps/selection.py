@@ -72,6 +72,7 @@ class BatchSelector:
         return Batch(due, more=reached_a_limit or len(selected) < len(waiting))
 
     def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
+        """Splits a batch so that rows that failed before are tried separately, after the others."""
         healthy: list[DueTask] = []
         failed_by_application: dict[str, list[DueTask]] = defaultdict(list)
         for task in due:

@@ -99,6 +99,7 @@ class Records:
         return [step for step in self.all if step.name not in discarded_names]
 
     def signals(self) -> dict[str, str | None]:
+        """Returns the payload of each received signal by name, and None for each signal whose wait timed out."""
         payloads: dict[str, str | None] = {}
         for name in sorted(self._waits_by_signal, key=self.number_of_signal):
             ending = self._ended_waits(name)[0].last

@@ -1,6 +1,6 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec.py`):
+The SDK uses these names and results:
 
     NAME                      {"until": ...}, a sleep or the timeout of a signal wait; `wait_kind` says which
     NAME:over                 the signal wait NAME timed out

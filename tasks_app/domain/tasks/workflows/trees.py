@@ -340,6 +340,7 @@ class _Pass:
         return outcomes
 
     def _is_one_task(self) -> bool:
+        """Whether the whole cancel concerns a single task, so that the order cannot matter."""
         if len(self._cancels) != 1:
             return False
         (cancel,) = self._cancels.values()
@@ -364,6 +365,7 @@ def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
     elif row.state is not TaskState.CANCELED:
         return Outcome.SKIPPED
+    # `add_cancel` has updated the row. A running task is still RUNNING, because its worker must stop it.
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
 
 

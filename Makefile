@@ -56,7 +56,7 @@ env:
 	@$(PYTHON) -m tools.suite --prepare
 
 format: env
-	@.venv/bin/ruff check --fix --select I . && .venv/bin/ruff format .
+	@.venv/bin/ruff check --fix --select I . && .venv/bin/ruff format . && .venv/bin/python -m tools.recipes
 
 pins:
 	@.venv/bin/python -m tools.pins

@@ -12,6 +12,7 @@ from tests.support.fixtures import copy_schema
 from tests.support.programs import program_source
 from tests.support.sdk.mounted_project import PASSWORD, mount_site
 from tests.support.sdk.node_project import project_on
+from tests.support.sdk.recipe_project import recipe_files
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgresql_only("is what the guides address")]
@@ -34,15 +35,14 @@ def append(path, *parts):
 
 
 def write_shop(folder):
-    imports, tags = guide("imports").code, guide("tags").code
+    imports, tags = recipe_files("imports"), guide("tags").code
     export = guide("results").code("def export(")
-    views = imports("def show_import")
     append(folder / "__init__.py")
     append(folder / "models.py", MODELS)
-    append(folder / "order_files.py", imports("def split"), "PART_ROWS = 100")
-    append(folder / "tasks.py", imports("def import_orders"), tags("def pack"), export, "export_one = print")
-    append(folder / "views.py", views, tags("def my_jobs"))
-    append(folder / "templates/shop/import.html", imports("<progress"))
+    append(folder / "order_files.py", imports["shop/order_files.py"], "PART_ROWS = 100")
+    append(folder / "tasks.py", imports["shop/tasks.py"], tags("def pack"), export, "export_one = print")
+    append(folder / "views.py", imports["shop/views.py"], tags("def my_jobs"))
+    append(folder / "templates/shop/import.html", imports["shop/templates/shop/import.html"])
     append(folder / "templates/shop/my_jobs.html", tags("<ul>"))
 
 

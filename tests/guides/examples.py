@@ -11,6 +11,7 @@ _INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_(?:cli|server
 _DATA = ("text", "json", "http")
 # `tests/recipes` runs each of these pages in a project of its own.
 RECIPES = ("digests", "exports", "newsletters", "outgoing-webhooks", "reminders", "streaming", "tenants")
+RECIPE_FILES = Path(__file__).parents[2] / "examples/recipes"
 
 
 class Guide:

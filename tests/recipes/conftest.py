@@ -12,10 +12,10 @@ def start_recipe(tmp_path_factory, django_db_setup, django_db_blocker):
     """Starts a `RecipeProject` on a private database. It runs until the module's last test has ended."""
     with ExitStack() as stack:
 
-        def start(page, **files):
-            database_url = stack.enter_context(private_database(page.replace("-", "_")))
+        def start(recipe, **files):
+            database_url = stack.enter_context(private_database(recipe.replace("-", "_")))
             with django_db_blocker.unblock():
                 copy_schema(database_url)
-            return RecipeProject(page, database_url, tmp_path_factory.mktemp(page), stack, **files)
+            return RecipeProject(recipe, database_url, tmp_path_factory.mktemp(recipe), stack, **files)
 
         yield start

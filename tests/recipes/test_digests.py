@@ -1,4 +1,4 @@
-"""The recipe for a digest, as it is printed."""
+"""The recipe for a digest."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS
-from tests.support.sdk.recipe_project import printed_files
+from tests.support.sdk.recipe_project import recipe_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what the guides address")]
 
@@ -17,7 +17,7 @@ def shop(start_recipe):
     after = {
         "settings.py": "EMAIL_BACKEND = 'shop.mail.EmailBackend'",
         "shop/mail.py": program_source(__file__, "digests_mail"),
-        "shop/sending.py": printed_files("newsletters")["shop/sending.py"],
+        "shop/sending.py": recipe_files("newsletters")["shop/sending.py"],
         "shop/tasks.py": "WAIT, MAX_WAIT = 2, 3",
         "shop/views.py": program_source(__file__, "digests_views"),
     }

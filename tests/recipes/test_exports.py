@@ -1,4 +1,4 @@
-"""Runs `docs/guides/exports.md` as it is printed, but with two rows in each part."""
+"""Runs `examples/recipes/exports` with two rows in each part."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""The recipe for an import, as printed. `tests/browser/test_recipes.py` covers its page, its cancel and its replay."""
+"""Runs `examples/recipes/imports`. `tests/browser/test_recipes.py` covers its page, its cancel and its replay."""
 
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""The recipe for a newsletter, as it is printed, with a real SMTP server."""
+"""The recipe for a newsletter, with a real SMTP server."""
 
 import time
 from collections import Counter

@@ -1,4 +1,4 @@
-"""The recipe for outgoing webhooks, as it is printed, with receivers on the loopback interface."""
+"""The recipe for outgoing webhooks, with receivers on the loopback interface."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,4 +1,4 @@
-"""Runs `docs/guides/reminders.md` as it is printed."""
+"""Runs `examples/recipes/reminders`."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -11,7 +11,7 @@ import requests
 from tests.support.databases import connect
 from tests.support.deadlines import age_task
 from tests.support.programs import program_source
-from tests.support.sdk.recipe_project import printed_files
+from tests.support.sdk.recipe_project import recipe_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what the guides address")]
 
@@ -78,7 +78,7 @@ class Appointment:
 def recipe(start_recipe):
     after = {
         "settings.py": 'TIME_ZONE = "UTC"',
-        "shop/sending.py": printed_files("newsletters")["shop/sending.py"],
+        "shop/sending.py": recipe_files("newsletters")["shop/sending.py"],
         "shop/tasks.py": program_source(__file__, "reminders_probes"),
     }
     return start_recipe("reminders", after=after)

@@ -1,4 +1,4 @@
-"""The recipe that streams text to a browser, as it is printed. `tests/browser` runs its script."""
+"""The recipe that streams text to a browser. `tests/browser` runs its script."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""docs/guides/tenants.md, with two tenants whose calls have equal arguments.
+"""Runs `examples/recipes/tenants` with two tenants whose calls have equal arguments.
 
 `tests/sdk/contrib/django/defining/test_tenants.py` tries each kind of key on its own.
 """

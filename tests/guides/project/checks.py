@@ -397,11 +397,10 @@ def testing(page):
     page.run("class ConfirmTests")
     passes(page["ConfirmTests"])
 
-    page.run("# shop/tests.py")
+    exec((examples.RECIPE_FILES / "tests.py").read_text(), page.names)
     loader = ("django.template.loaders.locmem.Loader", {"shop/my_jobs.html": examples.guide("tags").code("<ul>")})
     templates = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "OPTIONS": {"loaders": [loader]}}]
     for name in ("ImportTests", "WebhookTests", "RateLimitTests", "NightlyTests", "ApprovalTests", "MyJobsTests"):
-        page.run(f"class {name}")
         with override_settings(ROOT_URLCONF="shop.views", TEMPLATES=templates):
             passes(page[name])
 

@@ -1,44 +1,37 @@
-"""A Django project with `NODE` that is written from the code blocks of a recipe."""
+"""A Django project with `NODE` that is written from the files of a recipe."""
 
-import re
 from contextlib import ExitStack
 from email import message_from_bytes
 from email.message import Message
 from email.policy import default as default_policy
 from pathlib import Path
 
-from tests.guides.examples import Guide
 from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, project_on
 from tests.support.server import ROOT
 from tests.support.waiting import eventually
 
-FILE_NAME = re.compile(r"(?:#|<!--) ([\w/]+\.(?:py|html))\b")
 
-
-def printed_files(page: str) -> dict[str, str]:
-    """Return the code of a guide by file. Each block names its file in a comment on its first line."""
-    files: dict[str, str] = {}
-    for code in Guide((ROOT / "docs/guides" / f"{page}.md").read_text()).programs:
-        comment = FILE_NAME.match(code)
-        assert comment, f"A block of {page}.md does not name its file:\n{code}"
-        files[comment[1]] = files.get(comment[1], "") + code + "\n"
-    return files
+def recipe_files(recipe: str) -> dict[str, str]:
+    """Return the code of a folder in `examples/recipes`, by the file's path in a project."""
+    folder = ROOT / "examples/recipes" / recipe
+    paths = [*folder.rglob("*.py"), *folder.rglob("*.html")]
+    return {str(path.relative_to(folder)): path.read_text() for path in paths}
 
 
 class RecipeProject:
     """Runs a recipe with a real `manage.py orbit` and a real web server.
 
-    `before` and `after` map file names to code that surrounds the printed code. They supply what the recipe takes
+    `before` and `after` map file names to code that surrounds the recipe's own. They supply what the recipe takes
     from the reader's project, such as models, and may shrink a constant. The app is called `shop`, and the
     project includes `shop.views.urlpatterns`.
     """
 
-    def __init__(self, page, database_url, folder: Path, stack: ExitStack, before=None, after=None):
+    def __init__(self, recipe, database_url, folder: Path, stack: ExitStack, before=None, after=None):
         self.folder, self._stack, self._starts = folder, stack, 0
         self.project = project_on(database_url, folder, stack)
         self._append({"settings.py": program_source(__file__, "recipe_project_settings"), "shop/__init__.py": ""})
-        for files in (before or {}, printed_files(page), after or {}):
+        for files in (before or {}, recipe_files(recipe), after or {}):
             self._append(files)
         (folder / "web.py").write_text(program_source(__file__, "recipe_project_web"))
         self.project.manage("migrate", "--run-syncdb")

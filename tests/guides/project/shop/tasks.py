@@ -10,7 +10,7 @@ from requests import Response
 from orbit_sdk import AsyncOrbitClient, OrbitClient, Unknown
 from orbit_sdk.contrib.django import task
 from shop.models import Account, Export, Order
-from tests.guides.examples import define, guide
+from tests.guides.examples import RECIPE_FILES, define, guide
 
 ORDER_WITHOUT_ANSWER, ORDER_WITH_BAD_CARD = -1, -2
 client_from_import = OrbitClient.from_env()
@@ -133,7 +133,7 @@ workflow("remind(context, order_id)", "workflow-patterns", "reminder {number}", 
 workflow("review(context)", "workflow-patterns", "draft =", "number")
 define(globals(), "workflow-patterns", "def watch", "def request_approval")
 
-module("order_files", "imports", "def split")
+exec((RECIPE_FILES / "imports/shop/order_files.py").read_text(), vars(module("order_files", "imports")))
 define(globals(), "imports", "def import_orders")
 canceling = module("canceling", "cancel-and-replay", "def export")
 typed = module("typed", "defining-tasks", "TaskContext", until="invoice.enqueue")

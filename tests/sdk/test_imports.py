@@ -9,14 +9,22 @@ import pytest
 
 import orbit_sdk
 
-WEB_PROCESS = """
+PROJECT = """
 import sys, django
 from django.conf import settings
+from django.urls import include, path
 
 settings.configure(
-    INSTALLED_APPS=["orbit_sdk.contrib.django"], TASKS={"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
+    SECRET_KEY="a secret key that is long enough for Orbit to derive its own keys from",
+    ROOT_URLCONF="__main__",
+    INSTALLED_APPS=[
+        *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")), "orbit_sdk.contrib.django"
+    ],
+    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "unused"}},
+    TASKS={"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}},
 )
 django.setup()
+urlpatterns = [path("orbit/", include("orbit_sdk.contrib.django.urls"))]
 
 import orbit_sdk
 from orbit_sdk import Debounce, Done, Fail, RetryPolicy, Schedule
@@ -25,6 +33,8 @@ from orbit_sdk.contrib.django import task
 @task(retry=3)
 def mail(): ...
 
+if sys.argv[1:] == ["check"]:
+    django.core.checks.run_checks()
 print(*sys.modules)
 orbit_sdk.app.TaskFailed
 """
@@ -38,9 +48,25 @@ def test_each_export_can_be_imported(name):
     assert set(package.__all__) <= set(dir(package))
 
 
-def test_a_web_process_does_not_load_the_worker():
+def modules_of_project(*arguments: str) -> set[str]:
     sdk = Path(orbit_sdk.__file__).parents[1]
+    return set(subprocess.check_output([sys.executable, "-c", PROJECT, *arguments], cwd=sdk, text=True).split())
 
-    loaded = subprocess.check_output([sys.executable, "-c", WEB_PROCESS], cwd=sdk, text=True).split()
 
-    assert {"orbit_sdk.app", "orbit_sdk.worker.runtime", "orbit_sdk.worker.handling", "websockets"}.isdisjoint(loaded)
+def count_of_sdk(modules: set[str]) -> int:
+    return sum(name.startswith("orbit_sdk.") for name in modules)
+
+
+def test_a_web_process_loads_neither_the_worker_nor_the_client():
+    loaded = modules_of_project()
+
+    assert loaded.isdisjoint({"orbit_sdk.app", "orbit_sdk.worker.runtime", "orbit_sdk.worker.handling", "websockets"})
+    assert loaded.isdisjoint({"orbit_sdk.client.blocking", "httpx2", "msgspec", "multiprocessing"})
+    assert count_of_sdk(loaded) <= 160
+
+
+def test_the_system_checks_load_nothing_that_connects_or_starts_processes():
+    loaded = modules_of_project("check")
+
+    assert loaded.isdisjoint({"orbit_sdk.worker.runtime", "orbit_sdk.worker.running.processes", "httpx2", "websockets"})
+    assert count_of_sdk(loaded) <= 310

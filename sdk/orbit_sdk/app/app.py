@@ -25,7 +25,6 @@ from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client import in_memory
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
 from orbit_sdk.encoding.names import is_id
@@ -36,6 +35,7 @@ from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.handlers import Handlers
+lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.worker.worker import Worker
 
 P = ParamSpec("P")

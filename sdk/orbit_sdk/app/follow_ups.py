@@ -8,7 +8,6 @@ from typing import Any
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.tasks import AppTask
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models.tasks import SubmitTask
@@ -16,6 +15,7 @@ from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follower_kwargs, signature_warning
 from orbit_sdk.tasks.tags import inherited
 lazy from orbit_sdk.app.app import App
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 _log = logging.getLogger("orbit_sdk.settled")
 

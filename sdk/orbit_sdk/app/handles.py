@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
 from orbit_sdk.client.async_polling import poll_task
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import OrbitError
@@ -15,6 +14,7 @@ from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.large_flows import full_result
 lazy from orbit_sdk.app.app import App
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 
 class TaskNotSucceeded(OrbitError):

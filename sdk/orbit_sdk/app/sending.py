@@ -7,7 +7,6 @@ from typing import Any, Protocol, TypeVar
 
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.lazy import project_part
 from orbit_sdk.models import workflow_calls
@@ -19,6 +18,7 @@ from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
 lazy from orbit_sdk.app.app import App
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 T = TypeVar("T")
 

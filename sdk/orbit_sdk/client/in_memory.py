@@ -2,7 +2,7 @@
 
 from weakref import WeakSet
 
-from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 orbit: OrbitClient | None = None
 # The in-memory Orbits whose test has written to a Django project's outbox. Only these read the outbox automatically,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-import httpx2
+lazy import httpx2
 
 from orbit_sdk.encoding.wire import Request
 from orbit_sdk.limits import KIB

@@ -16,10 +16,10 @@ from contextlib import suppress
 from dataclasses import replace
 
 from orbit_sdk.client.base import DEFAULT_TIMEOUT_SECONDS
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.credentials import Credentials, LookupDenied, QueueNames
 from orbit_sdk.errors import AlreadyExists, InvalidRequest, OrbitError, PermissionDenied
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 
 def with_queue_lookup(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-import httpx2
+lazy import httpx2
 
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.repeating import RetryBackoff

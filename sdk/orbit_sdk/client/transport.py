@@ -17,7 +17,7 @@ from contextlib import aclosing, closing
 from functools import partial
 from typing import Protocol, TypeVar
 
-import httpx2
+lazy import httpx2
 
 from orbit_sdk.client.pools import Pools
 from orbit_sdk.client.proxies import proxy_for

@@ -4,14 +4,14 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.errors import Exhausted, InvalidRequest, OrbitError
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
-from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.client.queue_names import look_up_queue
+lazy from orbit_sdk.models.batches import BatchItem
 
 Calls = Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
 _ITEM_BYTES = 4096  # more than an item needs besides its payload

@@ -5,17 +5,17 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models import workflow_calls
-from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.tasks.batches import submit_many
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.parameters import Parameters
 from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.client.queue_names import look_up_queue
+lazy from orbit_sdk.models.batches import BatchItem
 
 if TYPE_CHECKING:
     from orbit_sdk.worker.handling.context import Context

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import (
@@ -20,6 +19,7 @@ from orbit_sdk.errors import (
 from orbit_sdk.limits import KIB, SIGNAL_NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.tasks.reading import TaskReader
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 T = TypeVar("T")
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.encoding.names import Id, Revision
 from orbit_sdk.encoding.references import reference_of
@@ -36,6 +35,7 @@ from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, Cause
 from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.worker.reporting.masking.scopes import masking
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 _log = logging.getLogger("orbit_sdk.settled")
 # The lease of a project's job must last longer than this.

@@ -22,8 +22,8 @@ from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, prevailing_snooze
 from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
-from orbit_sdk.worker.running.processes import PreparedCall
 from orbit_sdk.worker.workflows.reconciling import Done, checked_answer
+lazy from orbit_sdk.worker.running.processes import PreparedCall
 
 HandlerFunction = Callable[[Context, Any], Any]
 Middleware = Callable[[Any], Any]  # takes the task's context, and returns a context manager

@@ -6,10 +6,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
-from orbit_sdk.client.answers import any_object
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_lookup import looks_up_queues
-from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import post, without_none
@@ -18,9 +15,12 @@ from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedule_refresh import SCHEDULE_MEMBERS
-from orbit_sdk.tasks.schedules import TaskPlan
-from orbit_sdk.tasks.submission_rules import check_submission
+lazy from orbit_sdk.client.answers import any_object
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.client.queue_names import look_up_again
+lazy from orbit_sdk.tasks.schedule_refresh import SCHEDULE_MEMBERS
+lazy from orbit_sdk.tasks.schedules import TaskPlan
+lazy from orbit_sdk.tasks.submission_rules import check_submission
 
 
 class Schedulable:

@@ -2,13 +2,13 @@
 
 from datetime import UTC, datetime, timedelta
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared.backoff import JITTER_RATIO, jitter_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Report
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 
 def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from orbit_sdk.models.plans import OutdatedPlan
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
-from orbit_sdk.worker.databases.django_connections import fresh_connections
+lazy from orbit_sdk.worker.databases.django_connections import fresh_connections
 
 _log = logging.getLogger("orbit_sdk.schedules")
 SCHEDULE_MEMBERS = {

@@ -13,8 +13,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import (
     ApiError,
@@ -28,6 +26,8 @@ from orbit_sdk.errors import (
 from orbit_sdk.models.plans import OutdatedPlan, PlanSync
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.schedule_refresh import DeclaredTask, options_digest, refreshes
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.client.queue_names import look_up_again
 
 _log = logging.getLogger("orbit_sdk.schedules")
 

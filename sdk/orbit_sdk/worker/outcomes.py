@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Literal, SupportsFloat, cast
 
-import msgspec
+lazy import msgspec
 
 from orbit_sdk import limits
 from orbit_sdk.encoding.delays import delay_ms
@@ -17,8 +17,8 @@ from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.picklable import PicklableException
-from orbit_sdk.shared import worker_frames as frames
-from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
+lazy from orbit_sdk.shared import worker_frames as frames
+lazy from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
 
 _RETRY_REQUESTED = "the handler requested a retry"
 # How deep a result and the details of an error are nested in a `finish` message.

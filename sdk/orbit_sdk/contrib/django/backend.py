@@ -43,8 +43,7 @@ from django.core import checks
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
-from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django import backend_checks, compat, enqueueing
+from orbit_sdk.contrib.django import backend_checks, compat
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
@@ -70,11 +69,13 @@ from orbit_sdk.models import workflow_calls
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.controls import check_reason, warn_of_refused
-from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.options import HORIZON
-from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedules import TaskPlan
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.contrib.django import enqueueing
+lazy from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
+lazy from orbit_sdk.tasks.reading import TaskReader
+lazy from orbit_sdk.tasks.schedules import TaskPlan
 
 __all__ = [
     "VERSION",

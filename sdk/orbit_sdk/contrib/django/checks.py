@@ -33,12 +33,12 @@ from orbit_sdk.contrib.django.destinations import main_policy
 from orbit_sdk.contrib.django.mounts import has_project_login, mounts
 from orbit_sdk.contrib.django.outbox_checks import check_tenant_apps, check_unread_outboxes
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals import asgiref, django, optional, python
 from orbit_sdk.internals.checking import ADVICE, problems_in
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, signature_warning
-from orbit_sdk.tasks.submission_rules import check_submission
+lazy from orbit_sdk.internals import asgiref, django, optional, python
+lazy from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend

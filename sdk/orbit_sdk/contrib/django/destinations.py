@@ -19,10 +19,10 @@ from django.conf import settings
 from django.tasks import task_backends
 
 from orbit_sdk.client import in_memory
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.reading import TaskReader
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.tasks.reading import TaskReader
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
 # If the development server shares an outbox with another server, neither may take the other's entries. The development

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orbit_sdk.shared.watchdog import Request
-from orbit_sdk.worker.databases import drivers, pools, sockets
 from orbit_sdk.worker.databases.sockets import watchdog
-from orbit_sdk.worker.reporting.events import logger
+lazy from orbit_sdk.worker.databases import drivers, pools, sockets
+lazy from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements
 # The limit doubles after each cut in a row, so that a slow statement can finish, and few pile up behind a lock.

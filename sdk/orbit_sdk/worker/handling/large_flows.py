@@ -9,12 +9,12 @@ The short result of a group is `{"$orbit.results_of": ids}`. `full_result` reads
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.errors import InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.shared.gathers import packed, unpacked
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 GROUP_PARTS_MAX: Final = 10_000  # Their ids must fit into a short result.
 _RESULTS_OF: Final = "$orbit.results_of"

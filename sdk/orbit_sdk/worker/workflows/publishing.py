@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.client.restarts import without_retries
@@ -30,6 +29,7 @@ from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.workflows import full_errors
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 RETRY_SECONDS = 30.0
 

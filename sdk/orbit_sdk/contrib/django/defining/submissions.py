@@ -14,7 +14,6 @@ from datetime import datetime
 from django.conf import settings
 from django.utils import timezone
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
@@ -27,6 +26,7 @@ from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Scope
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
 from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 

@@ -16,7 +16,6 @@ from django.db import Error as DatabaseError
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultDoesNotExist, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredRead, defer_fields
@@ -45,6 +44,7 @@ from orbit_sdk.tasks.options import KEY_OPTIONS
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.tag_search import FoundTask
 from orbit_sdk.worker.databases.guard import own_statements
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry

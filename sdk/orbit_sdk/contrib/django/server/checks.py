@@ -10,7 +10,6 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import DatabaseInMemory
-from orbit_sdk.contrib.django.server.discovery import own_url
 from orbit_sdk.contrib.django.server.installed import (
     ServerNotInstalled,
     invalid_settings,
@@ -21,6 +20,7 @@ from orbit_sdk.contrib.django.server.installed import (
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.version import VERSION
+lazy from orbit_sdk.contrib.django.server.discovery import own_url
 
 
 @register

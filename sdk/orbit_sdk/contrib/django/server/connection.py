@@ -7,9 +7,6 @@ from typing import Any
 
 from django.conf import settings
 
-from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.contrib.django.server.discovery import NodeTransport, known_url, node_urls
 from orbit_sdk.contrib.django.server.installed import local_url
 from orbit_sdk.contrib.django.server.options import (
     DEFAULT_PORT,
@@ -21,6 +18,9 @@ from orbit_sdk.contrib.django.server.options import (
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.client.queue_names import make_missing_queues
+lazy from orbit_sdk.contrib.django.server.discovery import NodeTransport, known_url, node_urls
 
 FOLDER = ".orbit"
 SECRET_KEY_FILE = "secret-key"  # noqa: S105 (the name of a file in FOLDER)

@@ -24,7 +24,7 @@ from django.utils.formats import number_format
 from django.utils.translation import gettext
 
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.site.outbox_search import all_entries, exact_matches, in_state
+lazy from orbit_sdk.contrib.django.site.outbox_search import all_entries, exact_matches, in_state
 
 PART_SIZE = 5_000
 

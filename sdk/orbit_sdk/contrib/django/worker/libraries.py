@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Protocol
 
 from django.apps import apps
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 if TYPE_CHECKING:
     from orbit_sdk.worker.worker import ExtensibleWorker

@@ -12,7 +12,6 @@ from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import DjangoTask, Task, task_backends
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, read_payload
-from orbit_sdk.contrib.django.server.discovery import node_finder
 from orbit_sdk.contrib.django.worker.execution import register_task
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.encoding.jsoncodec import decode
@@ -22,6 +21,7 @@ from orbit_sdk.models import tasks as rows
 from orbit_sdk.tasks.execution import load_middleware
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
+lazy from orbit_sdk.contrib.django.server.discovery import node_finder
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry

@@ -54,7 +54,7 @@ def app_crash(name):
 
 @task(atomic=True, process=True)
 def crash_before_enqueue(name):
-    holds.HOLD_SECONDS = 1
+    holds.POSTPONE_SECONDS = 1
     transaction.on_commit(lambda: os._exit(1), "ledger")
     transaction.on_commit(partial(credit.enqueue, name), "ledger")
 

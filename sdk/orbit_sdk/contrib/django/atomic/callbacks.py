@@ -24,7 +24,7 @@ from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.contrib.django.atomic.callees import Attribute, Call, calls_in, value_of
 from orbit_sdk.contrib.django.atomic.children import Published
 from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
-from orbit_sdk.contrib.django.atomic.holds import Holds
+from orbit_sdk.contrib.django.atomic.holds import PostponedRows
 from orbit_sdk.contrib.django.defining import tenant_activation
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -56,7 +56,7 @@ class Callbacks:
         self._connection = connection
         self._start = len(commit_hooks(connection))  # Callbacks before this position belong to the caller.
         self._after_commit: list[Callback] = []
-        self._postponed = Holds(ctx, connection.alias)
+        self._postponed = PostponedRows(ctx, connection.alias)
         self.published: list[Published] = []
 
     def before_commit(self) -> None:

@@ -26,15 +26,15 @@ from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.workflows.caller import Caller
 
-HOLD_SECONDS = 30.0
+POSTPONE_SECONDS = 30.0
 RENEW_SECONDS = 5.0
 _INSERTS_ENTRIES = re.compile(rf"INSERT INTO \W{OutboxEntry._meta.db_table}\W")
 _KEY_DIGEST = re.compile("[0-9a-f]{64}")
 _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote to it will be sent within %d s: %s"
 
 
-class Holds:
-    """The postponed rows of one transaction, in the order of their callbacks."""
+class PostponedRows:
+    """The rows of one transaction, in the order of their callbacks."""
 
     def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx
@@ -62,7 +62,7 @@ class Holds:
             yield
             return
         has_ended = threading.Event()
-        thread = threading.Thread(target=self._renew_until, args=[has_ended], name="orbit-holds", daemon=True)
+        thread = threading.Thread(target=self._renew_until, args=[has_ended], name="orbit-postponed-rows", daemon=True)
         thread.start()
         try:
             yield
@@ -74,7 +74,7 @@ class Holds:
         while not has_ended.wait(self._renew_at - time.monotonic()):
             with self._logging_errors():
                 for rows in self._postponed:
-                    rows.make_due_in(HOLD_SECONDS)
+                    rows.make_due_in(POSTPONE_SECONDS)
             release_connections()
             self._renew_at = time.monotonic() + RENEW_SECONDS
 
@@ -85,7 +85,7 @@ class Holds:
             with own_statements():
                 yield
         except DatabaseError as error:
-            self._ctx.log.warning(_NOT_UPDATED, HOLD_SECONDS, error)
+            self._ctx.log.warning(_NOT_UPDATED, POSTPONE_SECONDS, error)
 
 
 class _CallbackRows:
@@ -110,7 +110,7 @@ class _CallbackRows:
     def postpone(self) -> None:
         for entries in self._entries(self._digests):
             self._destinations.update(entries.values_list("destination", flat=True))
-        self.make_due_in(HOLD_SECONDS)
+        self.make_due_in(POSTPONE_SECONDS)
 
     def release(self) -> None:
         with transaction.atomic(self._alias):

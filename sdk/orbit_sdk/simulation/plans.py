@@ -4,7 +4,7 @@ import itertools
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -45,9 +45,7 @@ class ScheduleClock:
             jumps = self._jumps[self._fired.get(schedule.name, 0) :]
             self._fired[schedule.name] = len(self._jumps)
             for _ in range(sum(_firings(schedule.when, schedule.timezone, jump) for jump in jumps)):
-                orbit.submit_task(
-                    f"plan:{secrets.token_hex(16)}", replace(schedule.task, debounce=None, sensitive=False)
-                )
+                orbit.submit_task(f"plan:{secrets.token_hex(16)}", schedule.run)
 
 
 @dataclass

@@ -14,8 +14,8 @@ from orbit_sdk.simulation.store import QueueRow, Store
 from orbit_sdk.simulation.submissions import check_name, integers, invalid
 from orbit_sdk.states import TaskState
 
-_RUNNING_RANGE = (0, 2**53 - 1)
-_RATE_RANGES = {"starts": (1, 1_000_000), "per_ms": (1, 31 * 86_400_000)}
+_RUNNING_RANGE = (0, limits.QUOTA_MAX)
+_RATE_RANGES = {"starts": (1, limits.START_RATE_STARTS_MAX), "per_ms": (1, limits.START_RATE_PER_MS_MAX)}
 
 
 def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,10 +14,9 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.values import annotations_of, marked, restored
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import KIB
+from orbit_sdk.limits import RECONCILE_CALL_BYTES_MAX
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone, accepts, checked_after_ms
 
-_CALL_BYTES_MAX = 64 * KIB
 _CALL_LEVEL = 5  # How deeply the call is nested in the message `step`: {"items": [{"reconcile": {"call": …}}]}
 RULE = "a function at the top level of a module that imports Done or NotDone"
 
@@ -33,8 +32,9 @@ def declaration(
         call = encode_text(marked({"function": path, "args": args, "kwargs": kwargs}), level=_CALL_LEVEL)
     except InvalidJson as error:
         raise ConfigError(f"step {step!r}: with reconcile, the arguments must be JSON values: {error}") from None
-    if len(call.encode()) > _CALL_BYTES_MAX:
-        raise ConfigError(f"step {step!r}: with reconcile, the arguments must fit into {_CALL_BYTES_MAX} bytes of JSON")
+    if len(call.encode()) > RECONCILE_CALL_BYTES_MAX:
+        rule = f"the arguments must fit into {RECONCILE_CALL_BYTES_MAX} bytes of JSON"
+        raise ConfigError(f"step {step!r}: with reconcile, {rule}")
     return f'{{"after_ms":{checked_after_ms(after)},"call":{call}}}'
 
 

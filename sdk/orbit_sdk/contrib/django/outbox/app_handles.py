@@ -13,7 +13,7 @@ from orbit_sdk.app import App
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
+from orbit_sdk.contrib.django.destinations import destination_of, main_backend
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
@@ -73,8 +73,8 @@ class OutboxHandle(TaskHandle[Any]):
     @staticmethod
     def project_client() -> OrbitClient | None:
         """Return the client of the main alias in TASKS, whose relay sends the entries of Apps."""
-        main_backend = next(iter(orbit_backends().values()), None)
-        return None if main_backend is None else main_backend.client
+        backend = main_backend()
+        return None if backend is None else backend.client
 
     @staticmethod
     def write_schedule_change(name: str, change: ScheduleChange) -> None:
@@ -141,8 +141,8 @@ class OutboxHandle(TaskHandle[Any]):
     def _reader(self) -> TaskReader:
         if self._app.has_own_client:
             return super()._reader()
-        main_backend = next(iter(orbit_backends().values()), None)
-        return super()._reader() if main_backend is None else main_backend.reader
+        backend = main_backend()
+        return super()._reader() if backend is None else backend.reader
 
     def _control(self) -> Control:
         return OutboxControl(self.reference, lambda: self._client, destination_of(None))

@@ -1,23 +1,23 @@
-"""`make settings-page`: generates the reference's lists of settings, endpoints, server commands and metrics."""
+"""`make settings-page`: writes the generated sections of the reference, each between two markers with its name."""
 
-import argparse
 import json
 import os
 import re
-from collections.abc import Iterator
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import django
-from django.core.management import BaseCommand, get_commands, load_command_class
+from prometheus_client.metrics import MetricWrapperBase
 
 from orbit_project.config.configuration import FOREIGN_NAMES, FOREIGN_PREFIXES, RELATIONS, VARIABLES, Variable
+from tools.manual.commands import cli_commands, project_commands, server_commands
+from tools.manual.markdown import table
+from tools.manual.messages import messages
 from tools.steps import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"
-INTERNAL_COMMANDS = ("orbit_embedded",)
 METRIC_MODULES = (
     "tasks_app.observability.task_metrics",
     "tasks_app.observability.telemetry",
@@ -29,28 +29,29 @@ METRIC_MODULES = (
 
 def pages() -> dict[Path, str]:
     """Returns the up-to-date text of each page that has a generated section. Django must be set up."""
-    return _pages_without_server() | _page("commands.md", _commands()) | _page("metrics.md", _metrics())
+    sections = {
+        "cli.md": {"commands": cli_commands()},
+        "commands.md": {"project commands": project_commands(), "server commands": server_commands()},
+        "http-api.md": {"endpoints": _endpoints(), "errors": _errors()},
+        "metrics.md": {"cluster metrics": _cluster_metrics(), "node metrics": _node_metrics()},
+        "settings.md": {"settings": _settings()},
+        "worker-messages.md": {"messages": messages(_published("worker-schema.json"))},
+    }
+    return {REFERENCE / name: _filled(REFERENCE / name, sections[name]) for name in sections}
 
 
-def _pages_without_server() -> dict[Path, str]:
-    return _page("settings.md", {"settings": _settings()}) | _page("http-api.md", {"endpoints": _endpoints()})
-
-
-def _page(file_name: str, sections: dict[str, str]) -> dict[Path, str]:
-    """Returns the page, with each section between the two markers that have its name."""
-    page = REFERENCE / file_name
+def _filled(page: Path, sections: dict[str, str]) -> str:
     text = page.read_text()
     for name, written in sections.items():
         begin, end = f"<!-- {name}: written by `make settings-page` -->\n", f"<!-- end of {name} -->\n"
         if begin not in text or end not in text:
-            raise ValueError(f"{file_name} needs these lines:\n{begin}{end}")
-        text = text.partition(begin)[0] + begin + written + end + text.partition(end)[2]
-    return {page: text}
+            raise ValueError(f"{page.name} needs these lines:\n{begin}{end}")
+        text = text.partition(begin)[0] + begin + written + "\n" + end + text.partition(end)[2]
+    return text
 
 
-def _table(head: list[str], rows: list[list[str]]) -> str:
-    lines = [" | ".join(cell.replace("|", "\\|") for cell in row) for row in (head, ["---"] * len(head), *rows)]
-    return "\n" + "".join(f"| {line} |\n" for line in lines) + "\n"
+def _published(file_name: str) -> Any:
+    return json.loads((ROOT / "docs" / "api" / file_name).read_text())
 
 
 def _settings() -> str:
@@ -72,48 +73,20 @@ def _row(variable: Variable) -> str:
 
 
 def _endpoints() -> str:
-    document = json.loads((ROOT / "docs" / "api" / "openapi.json").read_text())
     rows = []
-    for path, operations in document["paths"].items():
+    for path, operations in _published("openapi.json")["paths"].items():
         for method, operation in operations.items():
             (actions,) = re.findall(r"Requires the actions? (.+)\.$", operation["description"])
             rows.append([f"`{path}`", method.upper(), operation["summary"], actions])
-    return _table(["Path", "Method", "Purpose", "Required action"], rows)
+    return table(["Path", "Method", "Purpose", "Required action"], rows)
 
 
-def _commands() -> dict[str, str]:
-    """Returns the help of each server command, without the options that every Django command has."""
-    common = {action.dest for action in BaseCommand().create_parser("", "")._actions}
-    sections = {}
-    for name, app in get_commands().items():
-        if name.startswith("orbit_") and name not in INTERNAL_COMMANDS and not app.startswith("orbit_sdk"):
-            parser = load_command_class(app, name).create_parser("", name)
-            rows = list(_arguments(parser, common))
-            table = _table(["Argument", "Meaning"], rows) if rows else "\n"
-            sections[name] = f"\n{parser.description}\n{table}"
-    return sections
+def _errors() -> str:
+    from tasks_app.api.responses.errors import STATUS
+    from tasks_app.api.views.docs_views import ERROR_GUIDE
 
-
-def _arguments(parser: argparse.ArgumentParser, common: set[str], prefix: str = "") -> Iterator[list[str]]:
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for choice in action._choices_actions:
-                yield [f"**`{choice.dest}`**", choice.help or ""]
-                yield from _arguments(action.choices[choice.dest], common, f"{choice.dest} … ")
-        elif action.dest not in common and action.help != argparse.SUPPRESS:
-            required = " (required)" if action.required and action.option_strings else ""
-            yield [f"`{prefix}{_usage(action)}`{required}", (action.help or "").replace("*", "\\*")]
-
-
-def _usage(action: argparse.Action) -> str:
-    if action.nargs == 0:
-        return action.option_strings[0]
-    value = action.metavar or "|".join(action.choices or ()) or action.dest.upper()
-    return " ".join([*action.option_strings, str(value)])
-
-
-def _metrics() -> dict[str, str]:
-    return {"cluster metrics": _cluster_metrics(), "node metrics": _node_metrics()}
+    rows = [[f"`{code}`", str(STATUS[code]), meaning, advice] for code, (meaning, advice) in ERROR_GUIDE.items()]
+    return table(["Code", "Status", "Meaning", "What to do"], rows)
 
 
 def _cluster_metrics() -> str:
@@ -128,19 +101,17 @@ def _cluster_metrics() -> str:
     with mock.patch("tasks_app.domain.upkeep.observation.latest", return_value=empty):
         gauges = list(metrics.ObservationCollector().collect())
     rows = [[f"`{gauge.name}`", _labels(gauge), gauge.documentation] for gauge in gauges]
-    return _table(["Metric", "Labels", "Meaning"], rows)
+    return table(["Metric", "Labels", "Meaning"], rows)
 
 
 def _node_metrics() -> str:
-    from prometheus_client.metrics import MetricWrapperBase
-
     declared = [value for module in METRIC_MODULES for value in vars(import_module(module)).values()]
     rows = []
     for metric in dict.fromkeys(value for value in declared if isinstance(value, MetricWrapperBase)):
         (family,) = metric.describe()
         name = f"{family.name}_total" if family.type == "counter" else family.name
         rows.append([f"`{name}`", family.type, _labels(metric), family.documentation])
-    return _table(["Metric", "Type", "Labels", "Meaning"], rows)
+    return table(["Metric", "Type", "Labels", "Meaning"], rows)
 
 
 def _labels(metric: object) -> str:
@@ -148,14 +119,10 @@ def _labels(metric: object) -> str:
 
 
 def main() -> None:
-    if find_spec("prometheus_client"):
-        os.environ.setdefault("ORBIT_DEBUG", "1")
-        os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
-        django.setup()
-        written = pages()
-    else:  # The environment of `make docs` cannot load the server.
-        written = _pages_without_server()
-    for page, text in written.items():
+    os.environ.setdefault("ORBIT_DEBUG", "1")
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
+    django.setup()
+    for page, text in pages().items():
         page.write_text(text)
 
 

@@ -1,4 +1,4 @@
-"""`make docs`: writes the table of settings, and builds the manual as a site in var/site."""
+"""`make docs`: builds the manual as a site in var/site."""
 
 import shutil
 import sys
@@ -15,13 +15,10 @@ SITE = ROOT / "var" / "site"
 
 
 def main() -> None:
-    steps = Steps("Orbit manual", 4)
+    steps = Steps("Orbit manual", 3)
     with steps.step("environment") as step:
         ensure_separate(DOCS_VENV, "docs")
         step.result = relative(DOCS_VENV)
-    with steps.step("settings") as step:
-        run_program([PYTHON, "-m", "tools.pages"], log=emptied(LOG), next_command="fix the error in the log")
-        step.result = "docs/reference/settings.md"
     with steps.step("links") as step:
         if found := problems(ROOT):
             raise StepFailed("\n  ".join(["the manual has these problems:", *found]), next_command="fix them")
@@ -39,7 +36,7 @@ def _build() -> None:
     options = ["--quiet", "--fail-on-warning", "--conf-dir=tools/manual", f"--doctree-dir={BUILD / 'doctrees'}"]
     run_program(
         [PYTHON, "-m", "sphinx", *options, BUILD / "source", SITE],
-        log=LOG,
+        log=emptied(LOG),
         cause="Sphinx reported problems",
         next_command="fix the pages or docstrings that the log names",
     )

@@ -14,7 +14,7 @@ django.setup()
 
 project = "Orbit"
 release = run_path(str(ROOT / "sdk/orbit_sdk/shared/version.py"))["VERSION"]
-extensions = ["myst_parser", "sphinx.ext.autodoc", "tools.manual.commands", "tools.manual.docstrings"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "tools.manual.docstrings"]
 
 # Pages look as they do on GitHub.
 myst_heading_anchors = 6

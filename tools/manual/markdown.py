@@ -1,4 +1,4 @@
-"""Finds the links and headings of Markdown pages, as GitHub reads them."""
+"""Finds the links and headings of Markdown pages, as GitHub reads them, and writes tables."""
 
 import re
 from collections import Counter
@@ -57,6 +57,11 @@ def anchors(page: Path) -> set[str]:
     titles = (re.sub(r"\]\([^)]*\)", "", heading.title) for heading in headings(page))
     slugs = Counter(re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles)
     return {f"{slug}-{number}" if number else slug for slug, count in slugs.items() for number in range(count)}
+
+
+def table(head: list[str], rows: list[list[str]]) -> str:
+    lines = [" | ".join(cell.replace("|", "\\|") for cell in row) for row in (head, ["---"] * len(head), *rows)]
+    return "\n" + "".join(f"| {line} |\n" for line in lines)
 
 
 def _prose(page: Path) -> str:

@@ -19,7 +19,7 @@ from tasks_app.wire.json_schema import Schema
 
 _REPEAT_LATER: Final = "Repeat the same request with the same key after `retry_after_ms`."
 # code: (what it means, what to do)
-_GUIDE: Final = {
+ERROR_GUIDE: Final = {
     "INVALID_ARGUMENT": ("The request is invalid.", "Fix the problem described in `details` before you retry."),
     "UNAUTHENTICATED": ("The credential is missing, unknown, expired or revoked.", "Send a valid bearer token."),
     "PERMISSION_DENIED": (
@@ -110,5 +110,5 @@ class SwaggerPage(SpectacularSwaggerSplitView):
 
 @safe_only
 def errors_page(request: HttpRequest) -> HttpResponse:
-    rows = [(code, STATUS[code], meaning, advice) for code, (meaning, advice) in _GUIDE.items()]
+    rows = [(code, STATUS[code], meaning, advice) for code, (meaning, advice) in ERROR_GUIDE.items()]
     return render(request, "tasks_app/docs/errors.html", {"rows": rows})

@@ -12,7 +12,7 @@ from django.db import OperationalError, connection
 from django.test import Client
 
 from tasks_app.api.responses.errors import STATUS
-from tasks_app.api.views.docs_views import _GUIDE
+from tasks_app.api.views.docs_views import ERROR_GUIDE
 from tasks_app.runtime import readiness
 from tests.support.database_proxy import DatabaseProxy
 from tests.support.in_turn import in_turn
@@ -158,7 +158,7 @@ def test_the_page_of_the_api_loads_only_what_this_server_serves(client: Client):
 
 
 def test_the_page_of_errors_explains_every_code(client: Client):
-    assert set(_GUIDE) == set(STATUS)
+    assert set(ERROR_GUIDE) == set(STATUS)
     page = client.get("/docs/errors/").content.decode()
     for code, status in STATUS.items():
         assert re.search(rf'<tr id="{code}">.*<td>{status}</td>', page)

@@ -12,7 +12,7 @@ from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
-from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follower_kwargs, signature_warning
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follow_up_kwargs, signature_warning
 from orbit_sdk.tasks.tags import inherited
 lazy from orbit_sdk.app.app import App
 lazy from orbit_sdk.client.blocking import OrbitClient
@@ -71,51 +71,51 @@ def names_with(app: App, option: str) -> set[str]:
 def follow(
     app: App, submit: Callable[[str, SubmitTask], object], cause: Cause, may_pass: tuple[type[Exception], ...] = ()
 ) -> bool:
-    """Call `submit` with the follower's key and request, if there is one. Return False if the App lacks the task."""
+    """Call `submit` with the follow-up task's key and request, if any. Return False if the App lacks the task."""
     of_version = (task for task in app.tasks.values() if task.version == cause.handler_version)
     task = next((task for task in of_version if cause.handler in task.names), None)
     if task is None:
         return False
-    if (follower := _follower_of(task, cause.option)) is not None:
+    if (follow_up := _follow_up_of(task, cause.option)) is not None:
         with (
-            enqueueing(cause, follower.name, is_sensitive=bool(follower.options.sensitive), may_pass=may_pass),
+            enqueueing(cause, follow_up.name, is_sensitive=bool(follow_up.options.sensitive), may_pass=may_pass),
             sending.tenants().activated(cause.tags),
         ):
-            submit(cause.key, _request(cause, task, follower))
+            submit(cause.key, _request(cause, task, follow_up))
     return True
 
 
-def _request(cause: Cause, task: AppTask[Any, Any], follower: AppTask[Any, Any]) -> SubmitTask:
+def _request(cause: Cause, task: AppTask[Any, Any], follow_up: AppTask[Any, Any]) -> SubmitTask:
     # The stored arguments are JSON, and two kinds must be converted back.
     # 1. Tuples and enum members were stored as lists and plain values. The ended task's annotations restore them.
     args, kwargs = task._restored_arguments(cause.payload["args"], cause.payload["kwargs"])
     # 2. Other values, such as a UUID, were stored as text, and `typed` lists their positions and names. This wraps each
-    # in a marker, which `readable_arguments` converts to the type in the follower's annotation.
+    # in a marker, which `readable_arguments` converts to the type in the follow-up task's annotation.
     args, kwargs = wrapped_arguments(args, kwargs, cause.payload.get("typed", ()))
-    kwargs = follower_kwargs(cause, task._signature, follower._signature, args, kwargs)
-    args, kwargs = follower._types.readable_arguments(args, kwargs)
-    # The arguments of a sensitive task make the follower sensitive too. None keeps the follower's own option.
-    return follower.request(args, kwargs, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
+    kwargs = follow_up_kwargs(cause, task._signature, follow_up._signature, args, kwargs)
+    args, kwargs = follow_up._types.readable_arguments(args, kwargs)
+    # The arguments of a sensitive task make the follow-up task sensitive too. None keeps its own option.
+    return follow_up.request(args, kwargs, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
 
 
 def signature_warnings(app: App) -> Iterator[tuple[str, str]]:
-    """Yield the option and a description of each follower that could not be called. Raises ConfigError."""
+    """Yield the option and a description of each follow-up task that could not be called. Raises ConfigError."""
     for task in app.tasks.values():
         for option in OPTIONS:
-            if (follower := _follower_of(task, option)) is not None:
-                warning = signature_warning(option, task.name, task._signature, follower.name, follower._signature)
+            if (follow_up := _follow_up_of(task, option)) is not None:
+                warning = signature_warning(option, task.name, task._signature, follow_up.name, follow_up._signature)
                 if warning is not None:
                     yield option, warning
 
 
-def _follower_of(task: AppTask[Any, Any], option: str) -> AppTask[Any, Any] | None:
+def _follow_up_of(task: AppTask[Any, Any], option: str) -> AppTask[Any, Any] | None:
     """Return the task that the option names. Of several versions with that name, the last registered one wins."""
     wanted = getattr(task.options, option)
     if wanted is None:
         return None
     named = (other for other in reversed(task.app.tasks.values()) if wanted in other.names)
-    follower = wanted if isinstance(wanted, AppTask) else next(named, None)
-    if follower is None:
+    follow_up = wanted if isinstance(wanted, AppTask) else next(named, None)
+    if follow_up is None:
         raise ConfigError(f"task {task.name!r}: {option} must be a task of this App or its name, not {wanted!r}")
-    # As its own follower, a task could fail and follow forever.
-    return None if follower is task and option == ON_FAILURE else follower
+    # As its own follow-up task, a task could fail and follow forever.
+    return None if follow_up is task and option == ON_FAILURE else follow_up

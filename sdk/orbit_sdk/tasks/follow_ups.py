@@ -27,49 +27,49 @@ class Cause(NamedTuple):
     result: Any = None
 
 
-def follower_kwargs(
+def follow_up_kwargs(
     cause: Cause,
     original: inspect.Signature,
-    follower: inspect.Signature,
+    follow_up: inspect.Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> dict[str, Any]:
     if cause.option == ON_FAILURE:
         details = {"state": cause.state, "error": cause.error, "result_id": cause.id}
-        return {name: details[name] for name in _failure_details(original, follower)} | dict(kwargs)
+        return {name: details[name] for name in _failure_details(original, follow_up)} | dict(kwargs)
     with_outcome = {**kwargs, "outcome": cause.state}
     try:
         # This raises if the function cannot take `result`, or if one of the task's arguments already fills it.
-        follower.bind_partial(*args, **with_outcome, result=None)
+        follow_up.bind_partial(*args, **with_outcome, result=None)
     except TypeError:
         return with_outcome
-    return {**with_outcome, "result": cause.result} if "result" in follower.parameters else with_outcome
+    return {**with_outcome, "result": cause.result} if "result" in follow_up.parameters else with_outcome
 
 
 def signature_warning(
-    option: str, task: str, passes: inspect.Signature, follower: str, takes: inspect.Signature
+    option: str, task: str, passes: inspect.Signature, follow_up: str, takes: inspect.Signature
 ) -> str | None:
     can_follow = _can_follow_failure if option == ON_FAILURE else _can_follow_settlement
     if can_follow(passes, takes):
         return None
     added = "" if option == ON_FAILURE else " and `outcome`"
-    return f"The {option} task {follower}{takes} cannot take the arguments of {task}{passes}{added}."
+    return f"The {option} task {follow_up}{takes} cannot take the arguments of {task}{passes}{added}."
 
 
-def _failure_details(original: inspect.Signature, follower: inspect.Signature) -> list[str]:
-    """Return the names of the details that `follower` takes.
+def _failure_details(original: inspect.Signature, follow_up: inspect.Signature) -> list[str]:
+    """Return the names of the details that `follow_up` takes.
 
     A parameter that both functions have keeps its argument.
     """
-    return [name for name in _FAILURE_DETAILS if name in follower.parameters and name not in original.parameters]
+    return [name for name in _FAILURE_DETAILS if name in follow_up.parameters and name not in original.parameters]
 
 
-def _can_follow_failure(original: inspect.Signature, follower: inspect.Signature) -> bool:
-    details = _failure_details(original, follower)
-    other_parameters = [parameter for parameter in follower.parameters.values() if parameter.name not in details]
-    takes_arguments = can_take_calls(original, follower.replace(parameters=other_parameters))
+def _can_follow_failure(original: inspect.Signature, follow_up: inspect.Signature) -> bool:
+    details = _failure_details(original, follow_up)
+    other_parameters = [parameter for parameter in follow_up.parameters.values() if parameter.name not in details]
+    takes_arguments = can_take_calls(original, follow_up.replace(parameters=other_parameters))
     # Details are passed by keyword, so the task's positional arguments must not fill their parameters.
-    filled_by_position = _positional_names(follower)[: len(_positional_names(original))]
+    filled_by_position = _positional_names(follow_up)[: len(_positional_names(original))]
     return takes_arguments and set(details).isdisjoint(filled_by_position)
 
 
@@ -78,16 +78,16 @@ def _positional_names(signature: inspect.Signature) -> list[str]:
     return [one.name for one in signature.parameters.values() if one.kind <= one.POSITIONAL_OR_KEYWORD]
 
 
-def _can_follow_settlement(original: inspect.Signature, follower: inspect.Signature) -> bool:
+def _can_follow_settlement(original: inspect.Signature, follow_up: inspect.Signature) -> bool:
     """Whether at least one call of a task, with `outcome` added, would fit its `on_settled` task."""
     parameters = list(original.parameters.values())
     if _has_variadic(parameters):
-        return _binds(follower.bind_partial, positional=0, keywords=["outcome"])  # The other arguments are unknown.
+        return _binds(follow_up.bind_partial, positional=0, keywords=["outcome"])  # The other arguments are unknown.
     additions = [["outcome"]]
-    if "result" in follower.parameters:
+    if "result" in follow_up.parameters:
         additions.append(["outcome", "result"])
     return any(
-        _binds(follower.bind, positional, [*keywords, *added])
+        _binds(follow_up.bind, positional, [*keywords, *added])
         for positional, keywords in _possible_calls(parameters)
         for added in additions
     )

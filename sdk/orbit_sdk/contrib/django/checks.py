@@ -6,7 +6,7 @@ outbox has none. So is the worker, which a web process does not need. A project 
 
 The functions with `@register` are the checks that Django runs. The first, `check_tasks`, calls the private ones for
 each backend. A mistake is reported only once, so a check may skip an error, and name the check that reports it, such as
-W010. A variable `follower` is the follow-up task that `on_failure` or `on_settled` names.
+W010.
 """
 
 import os
@@ -62,7 +62,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_task_options(project)
         yield from _check_limited_queues(project)
         yield from _check_outcome_options(project)
-        yield from _check_followers(project)
+        yield from _check_follow_ups(project)
         yield from _check_schedules(project)
         yield from _check_named_schedules(project)
         yield from _check_submissions(project)
@@ -210,22 +210,22 @@ def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
             yield Error(f"{name}: {error}", id="orbit_sdk.E003")
 
 
-def _check_followers(project: ProjectTasks) -> Iterator[CheckMessage]:
+def _check_follow_ups(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report an `on_failure` that is not a task, and a follow-up task that cannot take its arguments."""
     from orbit_sdk.app.follow_ups import signature_warnings
-    from orbit_sdk.contrib.django.defining.followers import follower_of, task_signature  # needs a tasks library
+    from orbit_sdk.contrib.django.defining.followers import follow_up_of, task_signature  # needs a tasks library
 
     warnings: list[tuple[str, str | None]] = []
     for (path, task), option in product(project.tasks.items(), OPTIONS):
         try:
-            follower = follower_of(task, option, project.backend)
+            follow_up = follow_up_of(task, option, project.backend)
         except ConfigError as error:
             if option == ON_FAILURE:  # An unknown `on_settled` is reported with the other options.
                 yield Error(f"{path}: {error}", id="orbit_sdk.E002")
             continue
-        if follower is not None:
-            passes, takes = task_signature(task), task_signature(follower)
-            warnings.append((option, signature_warning(option, path, passes, follower.module_path, takes)))
+        if follow_up is not None:
+            passes, takes = task_signature(task), task_signature(follow_up)
+            warnings.append((option, signature_warning(option, path, passes, follow_up.module_path, takes)))
     for app in project.apps:
         with suppress(ConfigError):  # W010 reports it.
             warnings += signature_warnings(app)

@@ -10,15 +10,15 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
 
 
-def follower_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:
+def follow_up_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:
     wanted = getattr(options_of(task, backend), option)  # a task, its dotted path or None
     if wanted is None:
         return None
-    follower = known_task(wanted) if isinstance(wanted, str) else wanted
-    if not isinstance(follower, OrbitTask):
+    follow_up = known_task(wanted) if isinstance(wanted, str) else wanted
+    if not isinstance(follow_up, OrbitTask):
         raise ConfigError(f"{option} must be a Django task on Orbit or its dotted path, not {wanted!r}")
     # A pattern in TASK_OPTIONS can match the follow-up task too, which could then follow its own failures forever.
-    return None if follower.module_path == task.module_path and option == ON_FAILURE else follower
+    return None if follow_up.module_path == task.module_path and option == ON_FAILURE else follow_up
 
 
 def task_signature(task: DjangoTask) -> Signature:

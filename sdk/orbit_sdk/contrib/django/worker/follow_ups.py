@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
-from orbit_sdk.contrib.django.worker.followers import Followers
+from orbit_sdk.contrib.django.worker.followers import FollowUpEnqueuer
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.shared.endings import ENDINGS_MAX
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher
@@ -39,7 +39,7 @@ class FollowUps:
         self._alias = alias
         self._names_with = names_with
         self._apps = apps
-        follow = Followers(client, alias, apps, has_relay=has_relay).follow
+        follow = FollowUpEnqueuer(client, alias, apps, has_relay=has_relay).follow
         self.failures = FailedTasks(client, alias, partial(names_with, ON_FAILURE), follow)
         self._settlements = Watcher(client, ON_SETTLED, partial(names_with, ON_SETTLED), follow, check_outbox_database)
 

@@ -11,7 +11,7 @@ from orbit_sdk.app import follow_ups as of_apps
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.arguments import types_of
-from orbit_sdk.contrib.django.defining.followers import follower_of, task_signature
+from orbit_sdk.contrib.django.defining.followers import follow_up_of, task_signature
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
@@ -25,13 +25,13 @@ from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.errors import ApplicationFull, ConfigError, QueueFull
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.endings import enqueueing
-from orbit_sdk.tasks.follow_ups import Cause, follower_kwargs
+from orbit_sdk.tasks.follow_ups import Cause, follow_up_kwargs
 from orbit_sdk.tasks.tags import inherited
 
 _log = logging.getLogger("orbit_sdk.settled")
 
 
-class Followers:
+class FollowUpEnqueuer:
     """Enqueues the follow-up tasks of the backend `alias`, and of `apps`.
 
     Without `has_relay`, an entry might never leave the outbox, so only an App with `outbox=True` stores any there.
@@ -74,18 +74,18 @@ class Followers:
         if task is None:
             return False
         try:
-            follower = follower_of(task, cause.option, orbit_backend(self._alias))
+            follow_up = follow_up_of(task, cause.option, orbit_backend(self._alias))
         except ConfigError as error:
             _log.error("The %s task of task %s is skipped: %s", cause.option, cause.id, error)
             return True
-        if follower is not None:
-            is_sensitive = bool(options_of(follower).sensitive)
-            with enqueueing(cause, follower.module_path, is_sensitive=is_sensitive, may_pass=(DatabaseError,)):
-                _enqueue(cause, task, follower)
+        if follow_up is not None:
+            is_sensitive = bool(options_of(follow_up).sensitive)
+            with enqueueing(cause, follow_up.module_path, is_sensitive=is_sensitive, may_pass=(DatabaseError,)):
+                _enqueue(cause, task, follow_up)
         return True
 
 
-def _enqueue(cause: Cause, task: DjangoTask, follower: OrbitTask) -> None:
+def _enqueue(cause: Cause, task: DjangoTask, follow_up: OrbitTask) -> None:
     call = read_payload(cause.payload)
     if call is None:
         _log.error("The %s task of task %s is skipped: its arguments are erased or invalid.", cause.option, cause.id)
@@ -94,15 +94,15 @@ def _enqueue(cause: Cause, task: DjangoTask, follower: OrbitTask) -> None:
     args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
     result = cause.result
     # The result's Decimals become plain numbers, unless the annotation declares them.
-    if not types_of(follower).declares_decimals_of(result, "result"):
+    if not types_of(follow_up).declares_decimals_of(result, "result"):
         result = decode(encode_text(result))
     cause = cause._replace(id=call.reference or cause.id, result=stored(result, "result", decimals_are_json=False))
-    kwargs = follower_kwargs(cause, task_signature(task), task_signature(follower), args, kwargs)
-    args, kwargs = types_of(follower).readable_arguments(args, kwargs)
+    kwargs = follow_up_kwargs(cause, task_signature(task), task_signature(follow_up), args, kwargs)
+    args, kwargs = types_of(follow_up).readable_arguments(args, kwargs)
     # `sensitive=None` keeps the task's own option, whereas False would turn it off.
-    follower = follower.using(key=cause.key, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
+    follow_up = follow_up.using(key=cause.key, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
     with (
         unchecked_arguments(),
         suppress(entries.OutboxConflict),  # Another version of the code has just enqueued it.
     ):
-        follower.enqueue(*args, **kwargs)
+        follow_up.enqueue(*args, **kwargs)

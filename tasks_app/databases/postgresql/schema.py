@@ -19,6 +19,7 @@ LOCK_TIMEOUT_MS: Final = 1_500
 
 # Dead rows slow claims down. By default, vacuum runs only once a fifth of a table has changed, which is rare in a table
 # of mostly finished tasks. These settings make it run after a fixed number of changed rows.
+# Such a table also needs `vacuum_index_cleanup`, as in migration 0073.
 _AUTOVACUUM: Final = (
     "autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = {0},"
     " autovacuum_analyze_scale_factor = 0, autovacuum_analyze_threshold = {0}"

@@ -1,5 +1,6 @@
 """What the tables are like beyond their rules: identities byte for byte, computed columns, no foreign keys."""
 
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -103,6 +104,26 @@ def test_the_migrations_adapt_indexes_and_autovacuum(database: None):
     for name in ("orbit_task", "orbit_task_tag"):
         (table,) = rows_of("pg_class", f"oid = '{name}'::regclass")
         assert "autovacuum_vacuum_scale_factor=0" in table.reloptions
+
+
+@pytest.mark.postgresql_only("the other engines have no vacuum")
+def test_an_early_vacuum_cleans_the_indexes_although_few_pages_have_dead_rows(database: None):
+    tables = rows_of("pg_class", "'autovacuum_vacuum_scale_factor=0' = ANY(reloptions)")
+    pages_read = {table.relname: pages_to_first_row_after_vacuum(table.reloptions) for table in tables}
+
+    assert len(pages_read) >= 4 and max(pages_read.values()) <= 5, pages_read
+
+
+def pages_to_first_row_after_vacuum(options: list[str]) -> int:
+    """Deletes the first 1.5% of a table with these options. It is temporary, so no other session holds back vacuum."""
+    with closing(connection.copy()) as session, session.cursor() as cursor:
+        cursor.execute(f"CREATE TEMPORARY TABLE probe (id text PRIMARY KEY) WITH ({', '.join(options)})")
+        cursor.execute("INSERT INTO probe SELECT lpad(n::text, 500, '0') FROM generate_series(1, 20000) n")
+        cursor.execute("DELETE FROM probe WHERE id <= lpad('300', 500, '0')")
+        cursor.execute("VACUUM probe")
+        cursor.execute("EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT id FROM probe ORDER BY id LIMIT 1")
+        plan = cursor.fetchone()[0][0]["Plan"]
+    return plan["Local Hit Blocks"] + plan["Local Read Blocks"]
 
 
 # -- computed columns

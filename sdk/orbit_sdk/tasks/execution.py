@@ -14,7 +14,7 @@ from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_database
+from orbit_sdk.worker.databases.guard import waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.enqueues import keyed_enqueues
@@ -294,7 +294,6 @@ def _load_in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> H
     try:
         if needs_django and not _is_django_set_up():
             load_django_project()
-            guard_connections()
         return load()
     except Exception as error:
         reason = f"the task cannot be loaded in its process: {type(error).__name__}: {error}"

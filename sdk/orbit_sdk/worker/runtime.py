@@ -108,7 +108,7 @@ class Runtime:
         self._inbox = Inbox(self.protocol, self._collect)
         self._publisher = ChildPublisher(credentials)
         self._contexts = ContextFactory(self._inbox, self._publisher, self.protocol.leases, self._stopping, numbers)
-        self._pools = ProcessPools(settings.pools, credentials, self._inbox.wake)
+        self._pools = ProcessPools(settings.pools, handlers, credentials, self._inbox.wake)
         lingering = LingeringAttempts(self.protocol.leases)
         self._runners = Runners(
             profile,
@@ -174,8 +174,8 @@ class Runtime:
         return len(unfinished)
 
     async def _prepare(self) -> None:
-        starting = [child for pool in self._pools for child in pool.fill()]
-        while not all(child.done() for child in starting):
+        starting = self._pools.prepare()
+        while not all(process.done() for process in starting):
             if self.protocol.draining:
                 return
             await asyncio.sleep(TICK_SECONDS / 10)

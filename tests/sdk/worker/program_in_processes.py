@@ -1,6 +1,7 @@
 """A worker whose handlers run in processes, with `worker.run()` at its end as the guide writes it.
 
-Given a folder, a child process takes its time to load it: until the file `go` is there.
+Given a folder, a spawned process takes its time to load it: until the file `go` is there. If the folder has the file
+`no-template`, the template exits instead, so that the next process is a child.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ from orbit_sdk.worker.running import processes
 
 processes.KILL_SECONDS = 1.0
 if sys.argv[2:] and processes.is_spawned_child():
+    if Path(sys.argv[2], "no-template").exists():
+        Path(sys.argv[2], "no-template").unlink()
+        sys.exit()
     Path(sys.argv[2], "loading").touch()
     while not Path(sys.argv[2], "go").exists():
         time.sleep(0.01)

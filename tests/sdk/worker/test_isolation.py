@@ -103,8 +103,6 @@ def test_a_child_gets_a_rotated_token_and_a_dead_idle_child_is_replaced(node: Fa
         assert pid_and_token() == [pid, "orbit_rotated"]
 
         os.kill(pid, signal.SIGKILL)
-        node.wait(
-            lambda: os.listdir(f"/proc/{pid}/task") == [str(pid)] and ") Z" in Path(f"/proc/{pid}/stat").read_text()
-        )
+        node.wait(lambda: not Path(f"/proc/{pid}").exists())
         assert pid_and_token()[1] == "orbit_rotated"
         terminate(process)

@@ -109,6 +109,7 @@ def test_a_program_that_ends_with_run_may_have_handlers_in_processes(node: FakeN
 def test_sigterm_to_the_whole_group_does_not_fail_a_task_whose_child_loads_its_program(
     node: FakeNode, tmp_path: Path
 ) -> None:
+    (tmp_path / "no-template").touch()
     attempt = node.submit("add", 41)
     with program(node, tmp_path, "30", str(tmp_path), path=IN_PROCESSES, launcher=("setsid",)) as process:
         node.wait((tmp_path / "loading").exists)
@@ -122,13 +123,24 @@ def test_sigterm_to_the_whole_group_does_not_fail_a_task_whose_child_loads_its_p
     assert process.returncode == 0, errors
 
 
+def test_a_worker_takes_no_task_while_its_template_loads(node: FakeNode, tmp_path: Path) -> None:
+    node.submit("add", 41)
+    with program(node, tmp_path, "30", str(tmp_path), path=IN_PROCESSES, launcher=("setsid",)) as process:
+        node.wait((tmp_path / "loading").exists)
+        os.killpg(process.pid, signal.SIGTERM)
+        _, errors = process.communicate(timeout=20)
+
+    assert process.returncode == 0, errors
+    assert not node.of_kind(wire.Start)
+
+
 def test_a_child_ends_with_its_lease_although_its_worker_is_frozen(node: FakeNode, tmp_path: Path) -> None:
     node.lease_ms = 2000
     node.submit("stubborn")
     with program(node, tmp_path, "0.2", path=IN_PROCESSES) as process:
         child = int(node.wait(node.progress)[0][1])
         process.send_signal(signal.SIGSTOP)
-        eventually(lambda: Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[0] == "Z")
+        eventually(lambda: not Path(f"/proc/{child}").exists())
 
 
 def test_a_handler_in_a_process_does_not_keep_its_worker_past_the_drain_time_out(

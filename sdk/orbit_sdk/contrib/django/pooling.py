@@ -1,7 +1,6 @@
 """Frees the database connections of Orbit's own threads, so that the project's tasks can use them."""
 
 from django.apps import apps
-from django.core.cache import close_caches
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -26,20 +25,6 @@ def release_pooled_connections() -> None:
     for connection in connections.all(initialized_only=True):
         if connection.settings_dict["OPTIONS"].get("pool"):
             _close_if_idle(connection)
-
-
-def close_before_fork() -> None:
-    """Close what two processes must not share."""
-    connections.close_all()
-    close_pools()
-    close_caches()
-
-
-def close_pools() -> None:
-    """Close the process's pools, with their connections and threads. The next query opens a new one."""
-    for alias, database in connections.settings.items():
-        if database["OPTIONS"].get("pool") and (close := getattr(connections[alias], "close_pool", None)):
-            close()
 
 
 def _close_if_idle(connection: BaseDatabaseWrapper) -> None:

@@ -1,4 +1,4 @@
-"""Loads a Django project as a management command does. Django is imported only when these functions are called."""
+"""Loads a Django project as a management command does, and prepares it for a fork. Django is imported lazily."""
 
 from importlib import import_module
 
@@ -8,6 +8,21 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 def load_django_project() -> None:
     import_module("django").setup()
     load_checked_modules()
+
+
+def close_before_fork() -> None:
+    """Close what two processes must not share."""
+    import_module("django.db").connections.close_all()
+    close_pools()
+    import_module("django.core.cache").close_caches()
+
+
+def close_pools() -> None:
+    """Close the process's pools, with their connections and threads. The next query opens a new one."""
+    connections = import_module("django.db").connections
+    for alias, database in connections.settings.items():
+        if database["OPTIONS"].get("pool") and (close := getattr(connections[alias], "close_pool", None)):
+            close()
 
 
 def load_checked_modules() -> None:

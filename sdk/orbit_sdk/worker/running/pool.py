@@ -18,13 +18,13 @@ from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.outcomes import Report, failure, lost
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.running import processes
-from orbit_sdk.worker.running.children import Child, NotStarted, StartProcess, spawn
+from orbit_sdk.worker.running.children import Child, NotStarted, StartProcess
 from orbit_sdk.worker.running.execution import OnOutcome
 from orbit_sdk.worker.running.processes import Job, Outcome, Routine
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import elapsed
 
-START_SECONDS_MAX = 60.0  # for a child to import the program
+START_SECONDS_MAX = 60.0  # for a spawned process to import the program
 SET_UP_SECONDS_MAX = 600.0  # for one that also runs the project's hooks, which may load a large model
 CHECK_SECONDS = 1.0  # between two searches for idle children that have died
 
@@ -46,9 +46,9 @@ def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
 
 @dataclass(frozen=True)
 class PoolOptions:
-    """How a pool starts and uses its children. The defaults are those of handlers with `process=True`."""
+    """How a pool starts and uses its children."""
 
-    start: StartProcess = spawn
+    start: StartProcess
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
     routine: Routine = Routine()
     on_loss: Callable[[Attempt, Context, Loss, str], Report | None] = lambda attempt, *loss: report_of_loss(*loss)

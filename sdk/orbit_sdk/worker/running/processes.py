@@ -99,12 +99,12 @@ class PreparedCall:
     """
 
     def __init__(self, load: Callable[[], Callable[[Context, Any], object]]) -> None:
-        self._load = load
+        self.load = load
         self._function: Future[Callable[[Context, Any], object]] = Future()
 
     def prepare(self) -> None:
         try:
-            self._function.set_result(self._load())
+            self._function.set_result(self.load())
         except BaseException as error:  # The call raises it, so that it fails the attempt.
             self._function.set_exception(error)
 

@@ -2,19 +2,22 @@
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from functools import partial
+from typing import Any
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.worker.databases.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask
-from orbit_sdk.worker.handling.handlers import Handler, RunIn
+from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.execution import KnownOutcome, execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.pool import Pool, PoolOptions
+from orbit_sdk.worker.running.spawned_template import SpawnedTemplate
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.messages import Profile
 
@@ -23,9 +26,16 @@ JOIN_SECONDS = 0.5
 
 class ProcessPools:
     def __init__(
-        self, options: Mapping[str, PoolOptions], credentials: Credentials, on_started: Callable[[], None]
+        self,
+        options: Mapping[str, PoolOptions],
+        handlers: Handlers,
+        credentials: Credentials,
+        on_started: Callable[[], None],
     ) -> None:
-        self._default = Pool(PoolOptions(), credentials, on_started)
+        self._template = SpawnedTemplate(
+            lambda: [each for each in handlers if each.run_in is RunIn.PROCESS and each.version not in options]
+        )
+        self._default = Pool(PoolOptions(start=self._template.start), credentials, on_started)
         self._by_version = {
             version: Pool(pool_options, credentials, on_started) for version, pool_options in options.items()
         }
@@ -39,6 +49,15 @@ class ProcessPools:
 
     def pids(self) -> list[int]:
         return [pid for pool in self for pid in pool.pids()]
+
+    def prepare(self) -> list[Future[Any]]:
+        """Begin to start the processes that should be ready before the first task."""
+        return [self._template.prepare(), *(child for pool in self for child in pool.fill())]
+
+    def stop(self) -> None:
+        for pool in self:
+            pool.stop()
+        self._template.close()
 
 
 class Runners:
@@ -85,8 +104,7 @@ class Runners:
     def stop(self, *, join_threads: bool) -> None:
         self.threads.stop(timeout=JOIN_SECONDS if join_threads else 0.0)
         self.coroutines.stop()
-        for pool in self._pools:
-            pool.stop()
+        self._pools.stop()
 
     # -- In the handlers' threads
 

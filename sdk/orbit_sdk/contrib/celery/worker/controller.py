@@ -35,12 +35,13 @@ from orbit_sdk.contrib.celery.project import all_tasks, declared_queues
 from orbit_sdk.contrib.celery.worker import child_connections, loading, losses
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
-from orbit_sdk.contrib.django.pooling import close_before_fork, release_connections
+from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.reporting import events
 from orbit_sdk.worker.reporting.json_output import inherit_json_output
 from orbit_sdk.worker.running.background import JobFailed, in_background
 from orbit_sdk.worker.running.children import spawn
+from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.running.processes import Routine
 from orbit_sdk.worker.running.system.template import Template

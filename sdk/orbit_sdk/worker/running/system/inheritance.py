@@ -3,8 +3,11 @@
 import atexit
 import logging
 import os
+import socket
+import stat
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from logging.handlers import BufferingHandler
 from typing import NoReturn, Self
@@ -37,8 +40,36 @@ class LateState:
         resource.setrlimit(resource.RLIMIT_RSS, self.mark)
 
 
+def unshareable_resource(*, apart_from: int) -> str | None:
+    """Describe something of this process that would not work in forked children, or return None. Needs Linux.
+
+    A child has none of the threads, and shares each connection and each file's position with its siblings. The standard
+    streams and the descriptor `apart_from` are ignored.
+    """
+    if len(os.listdir("/proc/self/task")) > 1:
+        return "a thread"
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):  # This was the descriptor of the listing itself.
+            target = os.readlink(f"/proc/self/fd/{name}")
+            if int(name) not in (0, 1, 2, apart_from) and not _is_shareable(int(name)):
+                return target
+    return None
+
+
+def _is_shareable(descriptor: int) -> bool:
+    import fcntl  # not at the top: Windows lacks it
+
+    mode = os.fstat(descriptor).st_mode
+    if stat.S_ISSOCK(mode):
+        endpoint = socket.socket(fileno=descriptor)
+        is_datagram = endpoint.type == socket.SOCK_DGRAM  # as for syslog and StatsD
+        endpoint.detach()
+        return is_datagram
+    return not stat.S_ISREG(mode) or bool(fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND)
+
+
 def disown_resources() -> None:
-    """Leave the worker's input, processes, temporary files and buffered log records to the worker."""
+    """Leave the input, processes, temporary files and buffered log records to the process that created them."""
     with open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), 0)
     python.forget_children_and_finalizers()
@@ -54,7 +85,7 @@ class ExitHandlers:
     directory, so they run only with `keeps_inherited`, and only if the worker stops too.
 
     Python cannot list or skip `atexit` functions, but it calls the newest first. So `_after_own_handlers`, which the
-    template registers, runs between the two kinds, and can skip the inherited ones by ending the process.
+    child registers first, runs between the two kinds, and can skip the inherited ones by ending the process.
     """
 
     def __init__(self, end_process: Callable[[], NoReturn], *, keeps_inherited: bool) -> None:

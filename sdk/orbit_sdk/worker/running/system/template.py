@@ -2,7 +2,7 @@
 
 Forking the running worker itself would copy its locks and sockets in an unknown state.
 
-`Template` is the worker's side, and `_Forker` runs in the template. To start a child:
+`TemplateLink` is the worker's side, and `Forker` runs in the template. To start a child:
 
 1. The worker sends the template two sockets: the child's *pipe*, which will carry its jobs, and a *channel*.
 2. The template forks, and sends the child's process ID on the channel.
@@ -32,27 +32,13 @@ EXIT_SECONDS = 5.0
 Target = Callable[[Connection], bool]  # What a child runs. It must be picklable, and returns whether its worker stops.
 
 
-class Template:
-    """The worker's link to its template process. Creating it forks that process. Raises OSError or ConfigError.
+class TemplateLink:
+    """The worker's end of the socket to a template."""
 
-    With `keeps_exit_handlers`, a child that ends with its worker also runs the `atexit` functions that it inherits.
-    """
-
-    def __init__(self, *, keeps_exit_handlers: bool = False) -> None:
-        require(FORK_NAMES)
-        log_rotation.follow_rotations()
-        self._requests, template_end = socket.socketpair()
-        for end in (self._requests, template_end):
-            end.setblocking(True)  # The program may have set a default timeout.
-        detach_on_fork(self._requests)
-        _flush_output()
-        gc.collect()
-        gc.freeze()  # A collection writes to every object that it visits, which would copy the shared pages.
-        worker_pid = os.getpid()
-        with stop_signals_blocked(), template_end:
-            self.pid = os.fork()
-            if self.pid == 0:
-                _run_and_exit(lambda: _Forker(template_end, worker_pid, keeps_exit_handlers).run())
+    def __init__(self, requests: socket.socket) -> None:
+        requests.setblocking(True)  # The program may have set a default timeout.
+        detach_on_fork(requests)
+        self._requests = requests
 
     def start(self, target: Target, pipe: Connection) -> ForkedProcess:
         """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
@@ -74,6 +60,28 @@ class Template:
         # The template never writes to this socket, so only its exit makes it readable.
         return not wait([self._requests], 0)
 
+    def disconnect(self) -> None:
+        """Make the template kill its remaining children and exit."""
+        with self._requests:
+            self._requests.shutdown(socket.SHUT_WR)
+
+
+class Template(TemplateLink):
+    """A template that is a copy of the worker. Creating it forks the worker. Raises OSError or ConfigError.
+
+    With `keeps_exit_handlers`, a child that ends with its worker also runs the `atexit` functions that it inherits.
+    """
+
+    def __init__(self, *, keeps_exit_handlers: bool = False) -> None:
+        requests, template_end = socket.socketpair()
+        super().__init__(requests)
+        prepare_to_fork()
+        worker_pid = os.getpid()
+        with stop_signals_blocked(), template_end:
+            self.pid = os.fork()
+            if self.pid == 0:
+                _run_and_exit(lambda: Forker(template_end, keeps_exit_handlers, signals_to=worker_pid).run())
+
     def close(self) -> None:
         with self._requests:
             self._requests.shutdown(socket.SHUT_WR)
@@ -81,6 +89,15 @@ class Template:
                 os.kill(self.pid, signal.SIGKILL)
         with suppress(ChildProcessError):  # As PID 1, this process also collects exit statuses elsewhere.
             os.waitpid(self.pid, 0)
+
+
+def prepare_to_fork() -> None:
+    """Put this process into the state that its forked children should share. Raises ConfigError."""
+    require(FORK_NAMES)
+    log_rotation.follow_rotations()
+    _flush_output()
+    gc.collect()
+    gc.freeze()  # A collection writes to every object that it visits, which would copy the shared pages.
 
 
 class ForkedProcess:
@@ -107,13 +124,13 @@ class ForkedProcess:
                 os.kill(self.pid, signal.SIGKILL)
 
 
-class _Forker:
-    """Forks a child for each request, and reports each child's exit."""
+class Forker:
+    """Forks a child for each request, and reports each child's exit. It forwards SIGTERM to the PID `signals_to`."""
 
-    def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
+    def __init__(self, requests: socket.socket, keeps_exit_handlers: bool, *, signals_to: int | None = None) -> None:
         detach_private_descriptors()
-        inheritance.disown_resources()
-        self._exit_handlers = inheritance.ExitHandlers(_exit, keeps_inherited=keeps_exit_handlers)
+        requests.setblocking(True)
+        self._keeps_exit_handlers = keeps_exit_handlers
         self._requests = requests
         self._channels: dict[int, Connection] = {}  # by the child's ID
         # Python writes to `_wakeup` when a signal such as SIGCHLD arrives, which wakes `run`.
@@ -124,14 +141,14 @@ class _Forker:
         # program's handlers, which each child restores.
         numbers = (signal.SIGCHLD, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
         self._handlers = {number: signal.signal(number, lambda number, frame: None) for number in numbers}
-        self._worker_pid = worker_pid
+        self._signals_to = signals_to
         self._handlers[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._pass_to_worker)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     def _pass_to_worker(self, number: int, frame: object) -> None:
-        """Forward SIGTERM to the worker, because a task that signals its parent means to stop its worker."""
-        if os.getppid() == self._worker_pid:
-            os.kill(self._worker_pid, number)
+        """Forward SIGTERM, because a Celery task that signals its parent means to stop its worker."""
+        if self._signals_to is not None and os.getppid() == self._signals_to:
+            os.kill(self._signals_to, number)
 
     def run(self) -> None:
         while True:
@@ -185,12 +202,14 @@ class _Forker:
         self._requests.close()
         for sibling in self._channels.values():
             sibling.close()
+        inheritance.disown_resources()
+        exit_handlers = inheritance.ExitHandlers(_exit, keeps_inherited=self._keeps_exit_handlers)
         with channel:
             state, target = channel.recv()
         state.apply()
         run_fork_handlers()  # With these, libraries such as kombu drop their inherited connections.
         worker_stops = target(pipe)
-        self._exit_handlers.run(worker_stops=worker_stops)
+        exit_handlers.run(worker_stops=worker_stops)
 
 
 def _answer(channel: Connection, answer: int | OSError) -> None:

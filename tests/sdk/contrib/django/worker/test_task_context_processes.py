@@ -37,6 +37,9 @@ def project(orbit_server, tmp_path):
         (tmp_path / name).write_text(text)
     with (tmp_path / "settings.py").open("a") as settings:
         settings.write(SETTINGS)
+    # As in Django's own manage.py. Otherwise the template would run the command too, and could not fork.
+    manage, last_line = tmp_path / "manage.py", "execute_from_command_line(sys.argv)"
+    manage.write_text(manage.read_text().replace(last_line, f'if __name__ == "__main__":\n    {last_line}'))
     project.manage("migrate", "--verbosity", "0")
     with project.client:
         yield project
@@ -65,11 +68,12 @@ def test_a_project_uses_processes_and_middleware_and_charges_once_although_its_w
     child = next(client.list_tasks(parent_task_id=done.task_id))
     project.manage("shell", "-c", READ_RESULT.format(reference=done.payload["id"], child=child.task_id))
 
-    assert in_process.result[1:] == [True, "acme", "de"]
-    entries, [[app_process, app_entries]] = count.result
+    assert in_process.result[1:4] == [True, "acme", "de"]
+    entries, [[app_process, app_entries, app_loaded_by]] = count.result
     assert entries
     assert app_entries
     assert worker not in (in_process.result[0], app_process)
+    assert in_process.result[4] != in_process.result[0] and app_loaded_by != app_process  # Both were forked.
 
     assert (broken.state, broken.attempts) == ("FAILED", 1)
     events = [json.loads(line) for line in (project.folder / "sentry").read_text().splitlines()]

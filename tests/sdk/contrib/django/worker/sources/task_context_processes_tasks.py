@@ -8,6 +8,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from shop.caller import current_tenant
 
 app = App()
+LOADED_BY = os.getpid()
 
 
 def charge(order):
@@ -37,12 +38,12 @@ async def count(context):
 
 @task(process=True)
 def in_process():
-    return [os.getpid(), OutboxEntry.objects.exists(), current_tenant.get(), translation.get_language()]
+    return [os.getpid(), OutboxEntry.objects.exists(), current_tenant.get(), translation.get_language(), LOADED_BY]
 
 
 @app.task(process=True)
 def in_app_process():
-    return [os.getpid(), OutboxEntry.objects.exists()]
+    return [os.getpid(), OutboxEntry.objects.exists(), LOADED_BY]
 
 
 @task(retry=3, retry_on=ConnectionError)

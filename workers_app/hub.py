@@ -251,6 +251,9 @@ class WorkersHub:
             self.dispatcher.hint(hint)
             if hint.kind is HintKind.WORK_ADDED:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
+            elif hint.kind is HintKind.LIMITS_CHANGED:  # It may be a pause, which their starts have already passed.
+                for session in self._in_namespace(hint.namespace_id):
+                    session.offers.withdraw_withheld()
 
     def _owners(self, hint: Hint) -> list[tuple[Session, str]]:
         """Returns the sessions that own the hint's attempt, each with the id of that attempt.

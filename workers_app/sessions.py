@@ -163,7 +163,7 @@ def close_session(
                 # The old connection's server keeps claiming for it until it detects the takeover, up to a second later.
                 # Ids are ordered by time, so this id separates those reservations from the ones in the `welcome`.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed_session.connected_at))
-                to_release = [ref for ref in unstarted if ref.attempt_id >= first_id_after_resume]
+                to_release = [ref for ref in unstarted if ref.unsent or ref.attempt_id >= first_id_after_resume]
         if to_release:
             ledger = Ledger(tx)
             release_in(ledger, to_release, wait=True)

@@ -52,6 +52,7 @@ class AttemptRef:
     namespace_id: str
     # True if the claim has started the attempt, but its code never ran: the offer was not sent, or the worker says so.
     unsent: bool = False
+    may_be_unsafe: bool = False  # Claims for its session may also start tasks that are not safe to repeat.
     queue_scope: frozenset[str] | None = None
 
 

@@ -636,8 +636,8 @@ def leases_were_kept(database: Database, *, lease_ms: int) -> list[str]:
 
 
 def slots_were_free(database: Database, slots: Mapping[str, int]) -> list[str]:
-    """No worker had more tasks running that are not safe to repeat than it has `slots`, so a kill at any moment would
-    have left no more than that many UNKNOWN. Lost attempts are left out: a sweep ends them long after their worker."""
+    """No worker had more than two tasks running for each of its `slots` that are not safe to repeat, so a kill of it
+    and its server would have left no more UNKNOWN. Lost attempts are left out: a sweep ends them much later."""
     moments: dict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
     for name, session_id, started_at, finished_at in database.rows(
         "SELECT a.worker_name, a.session_id, a.started_at, a.finished_at FROM orbit_attempt a JOIN orbit_task t"
@@ -647,8 +647,17 @@ def slots_were_free(database: Database, slots: Mapping[str, int]) -> list[str]:
     return [
         f"worker {name} had {most} tasks running that are not safe to repeat, with {slots[name]} slots"
         for (name, _), changes in moments.items()
-        if (most := max(itertools.accumulate(change for _, change in sorted(changes)))) > slots[name]
+        if (most := max(itertools.accumulate(change for _, change in sorted(changes)))) > 2 * slots[name]
     ]
+
+
+def undone_unsafe_starts(database: Database) -> int:
+    """Counts the starts of tasks that are not safe to repeat that were undone, because the worker never ran them."""
+    events = database.column(
+        "SELECT e.data FROM orbit_event e JOIN orbit_task t ON t.task_id = e.task_id"
+        " WHERE t.retry_mode <> 'SAFE' AND e.type IN ('RETRY_SCHEDULED', 'CANCELED')"
+    )
+    return sum(map(_undoes_a_start, events))
 
 
 def starts_with_a_finish(database: Database) -> int:

@@ -51,6 +51,7 @@ from tests.faults.auditor import (
     leases_were_kept,
     slots_were_free,
     starts_with_a_finish,
+    undone_unsafe_starts,
 )
 from tests.faults.count_samples import CountSamples
 from tests.faults.courier_processes import SEQUENCE_ROWS, Courier
@@ -544,7 +545,7 @@ class Torture(Stage):
             slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
             slots = defaultdict(lambda: TELLER_SLOTS, slots)  # A Django worker chooses its own name.
             self.result.broken += slots_were_free(database, slots)
-            handed_over = starts_with_a_finish(database)
+            handed_over, undone = starts_with_a_finish(database), undone_unsafe_starts(database)
             accepted = database.value(ACCEPTED)
             repeated = database.value("SELECT COUNT(*) FROM orbit_attempt WHERE number > 1")
             states = dict(database.rows("SELECT state, COUNT(*) FROM orbit_task GROUP BY state"))
@@ -568,6 +569,7 @@ class Torture(Stage):
             f"attempts after a task's first: {repeated:,}",
             f"acceptances told: {events['accepted']:,}; refusals: {events['rejected']:,}",
             f"tasks not safe to repeat that were started by a finish: {handed_over:,}",
+            f"starts of such tasks that were undone: {undone:,}",
             f"commits of unknown outcome: {self.result.unknown_commits:,}",
             f"leases that ran out: {attempts.get('LOST', 0):,}",
             f"faults: {self.result.hits.total():,}, of {len(+self.result.hits)} kinds",

@@ -29,7 +29,14 @@ def task_row(**columns: Any) -> Any:
 
 def claimed(**columns: Any) -> Any:
     """The `Offer` that a claim returns for such a task."""
-    usual = {"payload": "null", "payload_version": "v1", "resource_key": None, "traceparent": None, "is_limited": False}
+    usual = {
+        "payload": "null",
+        "payload_version": "v1",
+        "resource_key": None,
+        "traceparent": None,
+        "is_limited": False,
+        "suits_unsafe_start": False,
+    }
     return SimpleNamespace(task=task_row(**columns), **usual | columns)
 
 

@@ -73,6 +73,9 @@ class FullConnection:
     def capacity_after(self, ended: int) -> int:
         return ended
 
+    def unsafe_starts_after(self, ended: int) -> None:
+        return None
+
     def deliver(self, offers: Sequence[Offer]) -> None:
         self.came.set_result((list(self.told), offers))
 

@@ -208,8 +208,11 @@ async def test_a_start_that_could_not_be_sent_goes_back(
     await drain(connection)
     connection.session.offers.deliver([offer("1", state=TaskState.RUNNING)])
     await settled()
-    ((released, _),) = commit_queues.releases
+    ((released, commits),) = commit_queues.releases
     assert released == ["1" * 32]
+    assert not connection.is_idle  # A server that exited now would leave the task to its lease.
+    commits.set()
+    await settled()
     assert "offer" not in transport.types
     assert connection.session.owned.running == 0
 

@@ -85,6 +85,9 @@ class Connection:
     def capacity_after(self, ended: int) -> int:
         return ended
 
+    def unsafe_starts_after(self, ended: int) -> None:
+        return None
+
     def deliver(self, offers: Sequence[Any]) -> None:
         self.offers += offers
 

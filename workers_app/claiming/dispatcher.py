@@ -226,7 +226,7 @@ class Dispatcher:
         for connection_id, count in ended.items():
             turn = self._take_turn_of(connection_id, count)
             if turn is not None:
-                return self._lend(turn)
+                return self._lend(turn, ended=count)
         return None
 
     def _take_turn_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
@@ -255,19 +255,22 @@ class Dispatcher:
         turn = self._scheduler.take_turn_for_new_task(queue_id, handler_ref, time.monotonic())
         return None if turn is None else self._lend(turn)
 
-    def _lend(self, turn: ClaimTurn) -> LentClaim:
+    def _lend(self, turn: ClaimTurn, *, ended: int = 0) -> LentClaim:
         """Begins a claim that the caller runs. It counts as running until the caller sets the returned future."""
         outcome: asyncio.Future[ClaimOutcome | None] = asyncio.get_running_loop().create_future()
-        request = self._begin(turn, run=lambda request: outcome)
+        request = self._begin(turn, run=lambda request: outcome, ended=ended)
         return request, outcome
 
     # -- The course of every claim
 
-    def _begin(self, turn: ClaimTurn, run: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
+    def _begin(
+        self, turn: ClaimTurn, run: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]], *, ended: int = 0
+    ) -> ClaimRequest:
         registration = self._registrations[str(turn.connection_id)]
         allocate = self._allocation_for(registration.claimant)
-        request = registration.claim_request(turn, allocate, time.monotonic())
-        self._running_claims.spawn(self._await_claim(turn, allocate, registration.connection, run(request)), "claim")
+        request = registration.claim_request(turn, allocate, time.monotonic(), ended=ended)
+        claim = _undoing_stray_starts(run(request), request, registration.connection)
+        self._running_claims.spawn(self._await_claim(turn, allocate, registration.connection, claim), "claim")
         self._throttle(registration.claimant.application_id)
         return request
 
@@ -369,3 +372,17 @@ class Dispatcher:
     @property
     def claims_running(self) -> int:
         return len(self._running_claims.tasks)
+
+
+async def _undoing_stray_starts(
+    claim: Awaitable[ClaimOutcome | None], request: ClaimRequest, connection: WorkerConnection
+) -> ClaimOutcome | None:
+    """Awaits a claim, and has the connection release the unsafe starts that may have committed without an offer."""
+    outcome = None
+    try:
+        outcome = await claim
+        return outcome
+    finally:
+        if request.unsafe_starts is not None:
+            offered = set() if outcome is None else {offer.task.attempt_id for offer in outcome.offers}
+            connection.undo_starts([task for task in request.unsafe_starts.tasks if task.attempt_id not in offered])

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from tasks_app.domain.tasks.claims.values import Allocate, ClaimRequest, Offer, Share
+from tasks_app.domain.tasks.claims.values import Allocate, ClaimRequest, Offer, Share, UnsafeStarts
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.rules.attempt_items import Claimant, Starter
 from workers_app.claiming.peers import Slots
 from workers_app.claiming.scheduler import ClaimTurn
@@ -34,6 +35,12 @@ class WorkerConnection(Protocol):
     def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim once `ended` attempts have finished."""
 
+    def unsafe_starts_after(self, ended: int) -> UnsafeStarts | None:
+        """Allows the next claim to start tasks that are not safe to repeat, once `ended` attempts have finished."""
+
+    def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
+        """Receives tasks that a claim may have started without offering them, which the connection must release."""
+
     def deliver(self, offers: Sequence[Offer]) -> None:
         """Receives committed reservations, which the connection must offer or release."""
 
@@ -45,7 +52,7 @@ class Registration:
     spreading: Spreading
     silent_filter: SilentWorkerFilter | None = None
 
-    def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
+    def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float, *, ended: int) -> ClaimRequest:
         connection = self.connection
         if self.silent_filter is None:
             slow_keys = connection.slow_keys
@@ -65,6 +72,7 @@ class Registration:
             allocate,
             starter=connection.starter_for_claims,
             starts_ahead=connection.reserve > 0,  # A task that the claim starts may still have to wait for a slot.
+            unsafe_starts=connection.unsafe_starts_after(ended),
             free_slots=turn.free_slots,
             slow_keys=slow_keys,
             is_speculative=turn.is_speculative,

@@ -34,7 +34,7 @@ from tasks_app.rules.endings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
-from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
+from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts, Stage
 from workers_app.connections.slow_keys import SlowKeys
 from workers_app.database_clock import DatabaseClock
 
@@ -43,6 +43,7 @@ AnyItem = TypeVar("AnyItem", bound=Item)
 # A worker normally renews after a third of the lease, and once a second while it has new progress. Each early renewal
 # raises a count for its attempt, and each one on time lowers it. Above this count, the answers are delayed.
 EARLY_RENEWALS_MAX = 5
+RELEASE_RETRY_SECONDS = 0.5
 PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on time after this long.
 
 
@@ -58,6 +59,7 @@ class AttemptMessages:
     connection_id: str
     load: Load
     accepts_late_results: bool = False
+    accepts_unsafe_starts: bool = False
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
     _delayed_answers: int = 0
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
@@ -248,6 +250,8 @@ class AttemptMessages:
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
+        for item in items:
+            item.ref.may_be_unsafe |= self.accepts_unsafe_starts
         results = await self._commit(self.queues.dispatch, [ReleaseItem(item.ref) for item in items])
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
@@ -260,14 +264,26 @@ class AttemptMessages:
     async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
         """Releases unstarted attempts on the server's initiative. Returns the ids of the released attempts.
 
-        One of them may count as running, if its claim has started it but its offer has not been sent.
+        One of them may count as running, if its claim has started it but its offer has not been sent. Its release is
+        retried during an outage, because the end of its lease would count as a lost attempt.
         """
+        # Callers choose the attempts before this coroutine runs, and an offer may have gone out since.
+        attempts = [attempt for attempt in attempts if not (attempt.is_running and attempt.is_delivered)]
+        started = [attempt for attempt in attempts if attempt.is_running]
+        for attempt in started:
+            attempt.stage = Stage.WITHDRAWN
         items = [Item(attempt.as_ref(self.principal.namespace_id)) for attempt in attempts]
-        for attempt in attempts:
-            if attempt.is_running:
-                self.owned.drop(attempt.attempt_id)  # Before the commit, so that its offer is not sent.
-        results = await self.release(items)
-        return [result.attempt_id for result in results if result.answer is Answer.RELEASED]
+        while True:
+            try:
+                results = await self.release(items)
+            except Exception as error:
+                has_lease = any(attempt.lease_until > self.clock.now_us() for attempt in started)
+                if not has_lease or not telemetry.is_busy(error):
+                    raise
+                telemetry.failed("release", error)
+                await asyncio.sleep(RELEASE_RETRY_SECONDS)
+            else:
+                return [result.attempt_id for result in results if result.answer is Answer.RELEASED]
 
     async def _commit(
         self, queue: CommitQueue[AnyItem], items: Sequence[AnyItem], *, malformed: Answer = Answer.LOST

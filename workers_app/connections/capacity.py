@@ -14,6 +14,10 @@ class Capacity(NamedTuple):
     def slots(self) -> int:
         return self.total - self.reserve
 
+    def with_reserve_of_at_most(self, reserve_max: int) -> Capacity:
+        reserve = min(self.reserve, reserve_max)
+        return self._replace(total=self.slots + reserve, reserve=reserve)
+
     def free(self, owned: int) -> int:
         return max(0, self.total - owned)
 

@@ -10,11 +10,19 @@ from workers_app.background import Background
 class OfferQueue:
     """The offers that have not been sent yet. Use it only from the event loop.
 
-    `on_stopped` is called when sending stops, also after an error.
+    An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of their
+    IDs. `on_stopped` is called when sending stops, also after an error.
     """
 
-    def __init__(self, *, send: Callable[[Offer], Awaitable[None]], on_stopped: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        *,
+        send: Callable[[Offer], Awaitable[None]],
+        must_wait: Callable[[Offer], bool],
+        on_stopped: Callable[[], None],
+    ) -> None:
         self._send = send
+        self._must_wait = must_wait
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
@@ -31,6 +39,10 @@ class OfferQueue:
         return self._is_sending
 
     @property
+    def has_ready_offer(self) -> bool:
+        return bool(self._offers) and not self._must_wait(self._offers[0])
+
+    @property
     def is_backed_up(self) -> bool:
         return self._current is not None and bool(self._offers)
 
@@ -41,8 +53,8 @@ class OfferQueue:
         self._offers.clear()
 
     def start_sending(self) -> bool:
-        """Sends the offers in the background. Returns False if there are none, or if they are already being sent."""
-        if not self._offers or self._is_sending:
+        """Sends the offers in the background. Returns False if none is ready, or if they are already being sent."""
+        if self._is_sending or not self.has_ready_offer:
             return False
         self._is_sending = True
         self._background.spawn(self._send_all())
@@ -50,7 +62,7 @@ class OfferQueue:
 
     async def _send_all(self) -> None:
         try:
-            while self._offers:
+            while self.has_ready_offer:
                 self._current = self._offers.popleft()
                 await self._send(self._current)
         finally:

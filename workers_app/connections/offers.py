@@ -1,4 +1,9 @@
-"""Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start."""
+"""Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
+
+In a backlog of short tasks, a claim also starts tasks that are not safe to repeat, so that no slot waits for a commit.
+Such an offer is *withheld* until the worker reports a free slot. If the worker dies first, the task cannot have run,
+and is queued again instead of becoming UNKNOWN.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -6,9 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from django.conf import settings
 
 from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.tasks.claims.values import UnsafeStarts
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
-from tasks_app.rules.attempt_items import Starter
-from tasks_app.states import Policy
+from tasks_app.rules.attempt_items import FinishItem, Starter
+from tasks_app.states import Policy, TaskState
 from workers_app import telemetry
 from workers_app.background import Background
 from workers_app.claiming.dispatcher import Dispatcher
@@ -16,7 +23,7 @@ from workers_app.connections import handshake
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.capacity import Capacity
 from workers_app.connections.offer_queue import OfferQueue
-from workers_app.connections.owned_attempts import OwnedAttempt
+from workers_app.connections.owned_attempts import OwnedAttempt, Stage
 from workers_app.protocol import server_messages
 from workers_app.protocol.client_messages import Hello
 from workers_app.protocol.server_messages import RevokeReason
@@ -25,6 +32,9 @@ from workers_app.sessions import OpenedSession
 # How long a silent worker gets only the tasks that others leave. By default, a frozen worker is disconnected sooner.
 # One that still answers pings may just be waiting for an offer.
 SILENCE_US_MAX = 60 * US_PER_SECOND
+# A worker that finishes nothing for a twentieth of the time of a reservation may be stuck or dead. It then gets no
+# unsafe starts, and its withheld tasks are released.
+STALLS_PER_RESERVATION = 20
 
 
 class Offers:
@@ -59,7 +69,8 @@ class Offers:
         self._is_strict = self.claimant.policy is Policy.STRICT
         self._starts_on_offer = hello.start_on_offer
         self._is_stopped = False
-        self._unsent = OfferQueue(send=self._send_offer, on_stopped=self.request_tasks)
+        self._stalls_at = 0
+        self._unsent = OfferQueue(send=self._send_offer, must_wait=self._must_wait, on_stopped=self.request_tasks)
         self._background = Background()
 
     async def start(self) -> None:
@@ -83,7 +94,7 @@ class Offers:
     def request_tasks(self) -> None:
         """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
         # While earlier offers are still waiting to be sent, the worker is reading slowly, and gets no more.
-        task_count = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
+        task_count = 0 if self._unsent.has_ready_offer else self._claimable.worth_claiming(len(self._owned))
         self._dispatcher.want(self.connection_id, task_count, urgent_capacity=self.free_urgent_slots)
 
     def capacity_after(self, ended: int) -> int:
@@ -94,7 +105,14 @@ class Offers:
         """
         if self._unsent.is_backed_up or self.capacity.normal_reserved_slots:
             return 0
-        return self.capacity.worth_claiming(len(self._owned) - ended)
+        return self._claimable.worth_claiming(len(self._owned) - ended)
+
+    @property
+    def _claimable(self) -> Capacity:
+        """The capacity that claims may fill. Beyond one for each slot, unsafe tasks could only be reserved."""
+        if 2 * self._owned.suiting_unsafe_starts > len(self._owned):
+            return self.capacity.with_reserve_of_at_most(self.slots)
+        return self.capacity
 
     @property
     def slots(self) -> int:
@@ -102,7 +120,7 @@ class Offers:
 
     @property
     def reserve(self) -> int:
-        return self.capacity.reserve
+        return self._claimable.reserve
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
@@ -126,6 +144,39 @@ class Offers:
         may_start = self._starts_on_offer and not self.is_worker_silent and not may_have_to_yield
         return self._attempts.starter if may_start else None
 
+    # -- Unsafe starts
+
+    def unsafe_starts_after(self, ended: int) -> UnsafeStarts | None:
+        is_in_backlog = self.reserve and self._attempts.clock.now_us() < self._stalls_at
+        if not self._attempts.accepts_unsafe_starts or not is_in_backlog:
+            return None
+        # If the server and the worker both die, all of these become UNKNOWN, so each slot gets at most two.
+        return UnsafeStarts(limit=2 * self.slots - (len(self._owned) - ended))
+
+    def slots_freed(self, finishes: Sequence[FinishItem]) -> None:
+        """Sends withheld offers at once, without waiting for the commit of these finishes."""
+        stall_us = settings.ORBIT.reservation_ms * US_PER_MS // STALLS_PER_RESERVATION
+        self._stalls_at = self._attempts.clock.now_us() + stall_us
+        for item in finishes:
+            attempt = self._owned.find(item.ref)
+            if attempt is not None and attempt.is_running and attempt.is_delivered:
+                attempt.stage = Stage.REPORTED
+            if item.snooze is not None and item.snooze.hold is not None:
+                self.withdraw_withheld()
+        self._unsent.start_sending()
+
+    def _must_wait(self, offer: Offer) -> bool:
+        attempt = self._owned.get(offer.task.attempt_id or "")
+        return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
+
+    def withdraw_withheld(self) -> None:
+        self.withdraw([attempt for attempt in self._owned if attempt.is_withheld])
+
+    def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
+        attempts = [OwnedAttempt.of(task, is_delivered=False) for task in tasks if task.state is TaskState.RUNNING]
+        if attempts:
+            self._background.spawn(self._attempts.release_unstarted(attempts))
+
     # -- Silence
 
     @property
@@ -147,10 +198,10 @@ class Offers:
         Heartbeats are optional, so a silent worker may just be idle. It still counts as silent until it sends a
         message, so claims only reserve tasks for it.
         """
-        if self._unsent.is_sending:
-            stale = [attempt for attempt in self._owned if _is_stale(attempt, now_us)]
-            if stale:
-                self._background.spawn(self._release_unsent(stale))
+        if self._unsent or self._unsent.is_sending:
+            self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])
+            if now_us >= self._stalls_at:
+                self.withdraw_withheld()
         if self._lease_lost_at is not None and now_us - self._lease_lost_at >= SILENCE_US_MAX:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
@@ -159,36 +210,39 @@ class Offers:
     def deliver(self, offers: Sequence[Offer]) -> None:
         free_capacity = 0 if self._is_stopped else self.capacity.free(len(self._owned))
         attempts = [OwnedAttempt.of(offer.task, is_delivered=False) for offer in offers]
-        for attempt in attempts:
+        for attempt, offer in zip(attempts, offers, strict=True):
+            attempt.suits_unsafe_start = offer.suits_unsafe_start
             self._owned.add(attempt)
         if surplus := attempts[free_capacity:]:
             telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
-            self._background.spawn(self._release_unsent(surplus))
+            self.withdraw(surplus)
         self._unsent.extend(offers[:free_capacity])
-        if self._unsent.start_sending():
-            # `call_soon` lets the sending go first. If offers are still queued then, the worker is reading slowly,
-            # and `request_tasks` asks for none.
-            asyncio.get_running_loop().call_soon(self.request_tasks)
+        self._unsent.start_sending()
+        # `call_soon` lets the sending go first. If offers are still ready then, the worker is reading slowly, and
+        # `request_tasks` asks for none.
+        asyncio.get_running_loop().call_soon(self.request_tasks)
 
-    async def _release_unsent(self, attempts: Sequence[OwnedAttempt]) -> None:
-        """Releases those of the attempts whose offer has not been sent.
+    def send_ready(self) -> None:
+        self._unsent.start_sending()
 
-        An offer may still go out while the release commits. `revoke` then tells the worker.
-        """
-        await self.revoke([attempt for attempt in attempts if not attempt.is_delivered], RevokeReason.CAPACITY)
+    def withdraw(self, attempts: Sequence[OwnedAttempt]) -> None:
+        """Releases, in the background, those of the attempts whose offer is still queued."""
+        queued = [attempt for attempt in attempts if attempt.stage is Stage.QUEUED]
+        for attempt in queued:
+            attempt.stage = Stage.WITHDRAWN
+        if queued:
+            self._background.spawn(self._release_withdrawn(queued))
+
+    async def _release_withdrawn(self, attempts: Sequence[OwnedAttempt]) -> None:
+        await self._attempts.release_unstarted(attempts)
         self._on_released()
 
     async def _send_offer(self, offer: Offer) -> None:
         await self._wait_for_reader()
         attempt = self._owned.get(offer.task.attempt_id or "")
-        if attempt is None or self._is_stopped:
-            return  # It was revoked or expired while it was queued, or a drain or a disconnect releases it.
-        # If a `cancel` has overtaken this offer, release the task instead. The worker ignored that `cancel`, because it
-        # did not know the attempt yet, so it would run the task.
-        if attempt.cancels_sent:
-            self._background.spawn(self._release_unsent([attempt]))
-            return
-        attempt.is_delivered = True
+        if attempt is None or attempt.stage is not Stage.QUEUED or self._is_stopped:
+            return  # It was revoked, withdrawn or expired while it was queued, or a drain or a disconnect releases it.
+        attempt.stage = Stage.OFFERED
         telemetry.OFFERS.inc()
         if attempt.is_running:
             telemetry.attempt_started(self.claimant.session_id, attempt.attempt_id, attempt.task_id)

@@ -7,6 +7,7 @@ run a task.
 import heapq
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import count
 from typing import Self
 
@@ -17,6 +18,15 @@ from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 # An expired lease has a RevokeReason. A passed deadline or timeout has a CancelReason.
 ExpiryReason = RevokeReason | CancelReason
+
+
+class Stage(Enum):
+    """How far an attempt has got between the connection and its worker."""
+
+    QUEUED = auto()  # Its offer has not been sent.
+    WITHDRAWN = auto()  # Its offer will never be sent, and it is being released.
+    OFFERED = auto()
+    REPORTED = auto()  # Its `finish` has arrived, so it occupies no slot.
 
 
 @dataclass(slots=True)
@@ -34,7 +44,8 @@ class OwnedAttempt:
     deadline_at: int | None = None  # of the whole task
     attempt_timeout_ms: int | None = None
     timeout_at: int | None = None  # of this attempt: its start plus `attempt_timeout_ms`
-    is_delivered: bool = True  # its offer was sent to the worker, or is being sent
+    stage: Stage = Stage.OFFERED
+    suits_unsafe_start: bool = False
     early_renewals: int = 0  # renewals that came too early, minus those on time; if it is high, answers are delayed
     renewed_at: int = 0  # 0 until the first renewal
     cancels_sent: frozenset[CancelReason] = frozenset()
@@ -55,8 +66,16 @@ class OwnedAttempt:
             deadline_at=task.deadline_at,
             attempt_timeout_ms=task.attempt_timeout_ms,
             timeout_at=task.attempt_timeout_at,
-            is_delivered=is_delivered,
+            stage=Stage.OFFERED if is_delivered else Stage.QUEUED,
         )
+
+    @property
+    def is_delivered(self) -> bool:
+        return self.stage in (Stage.OFFERED, Stage.REPORTED)
+
+    @property
+    def is_withheld(self) -> bool:
+        return self.stage is Stage.QUEUED and self.is_running and self.suits_unsafe_start
 
     def as_ref(self, namespace_id: str) -> AttemptRef:
         """Identifies the attempt for a release.
@@ -64,7 +83,9 @@ class OwnedAttempt:
         A claim can start an attempt before it is offered. Callers release a running attempt only if its offer was never
         sent, so `unsent` is set for every running one.
         """
-        return AttemptRef(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
+        return AttemptRef(
+            self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running, may_be_unsafe=True
+        )
 
 
 class OwnedAttempts:
@@ -74,6 +95,7 @@ class OwnedAttempts:
         self._on_first = on_first
         self.running = 0
         self.urgent = 0
+        self.suiting_unsafe_starts = 0
         self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}  # task id -> attempt id
         self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap of (time, number, attempt id, reason)
@@ -84,6 +106,11 @@ class OwnedAttempts:
 
     def __iter__(self) -> Iterator[OwnedAttempt]:
         return iter(list(self._attempts.values()))
+
+    @property
+    def in_slots(self) -> int:
+        """How many occupy a slot of the worker, or wait there for one."""
+        return sum(attempt.stage is Stage.OFFERED for attempt in self._attempts.values())
 
     def get(self, attempt_id: str) -> OwnedAttempt | None:
         return self._attempts.get(attempt_id)
@@ -104,6 +131,7 @@ class OwnedAttempts:
             self._by_task[attempt.task_id] = attempt.attempt_id
         self.running += attempt.is_running
         self.urgent += attempt.priority > 0
+        self.suiting_unsafe_starts += attempt.suits_unsafe_start
         self._watch(attempt.lease_until, attempt, RevokeReason.LEASE_LOST)
         if attempt.is_running:
             self._watch_limits(attempt)
@@ -114,6 +142,7 @@ class OwnedAttempts:
         if attempt is not None:
             self.running -= attempt.is_running
             self.urgent -= attempt.priority > 0
+            self.suiting_unsafe_starts -= attempt.suits_unsafe_start
             if self._by_task.get(attempt.task_id) == attempt_id:
                 del self._by_task[attempt.task_id]
         return attempt

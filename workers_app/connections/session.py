@@ -75,6 +75,7 @@ class Session:
                 declarations=self.inquiries.declarations,
             ),
             accepts_late_results=hello.late_results,
+            accepts_unsafe_starts=hello.start_unsafe,
             connection_id=connection.connection_id,
         )
         self.offers = Offers(
@@ -115,8 +116,7 @@ class Session:
         await self._connection.send(answer)
         if isinstance(message, client_messages.Drain):
             self.drains.worker_was_answered()
-        self.offers.request_tasks()
-        self.drains.close_if_done()
+        self._owned_changed()
 
     async def _answer_to(self, message: client_messages.SequencedMessage) -> str:
         seq, attempts = message.seq, self._attempts
@@ -130,6 +130,7 @@ class Session:
             case client_messages.Step():
                 return server_messages.answer("stepped", re=seq, items=await attempts.step(message.items))
             case client_messages.Finish():
+                self.offers.slots_freed(message.items)
                 return server_messages.answer("finished", re=seq, items=await attempts.finish(message.items))
             case client_messages.Release():
                 return server_messages.answer("released", re=seq, items=await attempts.release(message.items))
@@ -213,12 +214,17 @@ class Session:
         self._owned_changed()
 
     def _owned_changed(self) -> None:
+        self.offers.send_ready()
         self.offers.request_tasks()
         self.drains.close_if_done()
 
     def send_cancel(self, attempt_id: str, reason: CancelReason) -> None:
         attempt = self.owned.get(attempt_id)
-        if attempt is not None and attempt.is_running and reason not in attempt.cancels_sent:
+        if attempt is None or not attempt.is_running or reason in attempt.cancels_sent:
+            return
+        if not attempt.is_delivered:  # The worker would ignore the cancel of an attempt that it does not know yet.
+            self.offers.withdraw([attempt])
+        else:
             attempt.cancels_sent |= {reason}
             telemetry.CANCEL_NOTICES.labels(reason=reason.value).inc()
             self._background.spawn(self._connection.send(server_messages.cancel(attempt_id=attempt_id, reason=reason)))

@@ -122,6 +122,9 @@ class Hello(Frame, kw_only=True):
     handlers: Annotated[tuple[DeclaredHandler, ...], count(1, limits.HELLO_HANDLERS_MAX), published(uniqueItems=True)]
     resource_keys: Annotated[bool, doc("The worker also takes tasks that have a resource key.")] = False
     start_on_offer: Annotated[bool, doc("It runs each offered task at once, so offers can include `started`.")] = False
+    start_unsafe: Annotated[
+        bool, doc("While it has a reserve, offers of tasks that are not safe to repeat can include `started` too.")
+    ] = False
     steps: Annotated[bool, doc("Tasks with recorded steps are offered only to workers that set this.")] = False
     logs: Annotated[bool, doc("The worker can send `log` if `welcome` includes `log_bytes_max`.")] = False
     late_results: Annotated[bool, doc("A success that this worker reports late can resolve an UNKNOWN task.")] = False

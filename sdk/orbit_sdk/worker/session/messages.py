@@ -68,6 +68,7 @@ class Profile:
             normal_reserved_slots=min(self.normal_reserved_slots, capacity - 1),  # Urgent tasks keep a slot.
             sdk=f"orbit-sdk/{VERSION} python{application}",
             start_on_offer=may_start and has_slot_for_every_offer,
+            start_unsafe=True,
             logs=True,
             steps=True,
             inquiries=True,

@@ -1,6 +1,6 @@
 """Returns a task that a worker has not run to its queue.
 
-A claim can start a task that is safe to repeat. If the worker never gets it (`ref.unsent`), the start is undone.
+If a claim has started the task, but its code never ran (`ref.unsent`), the start is undone.
 """
 
 from typing import Any
@@ -20,13 +20,17 @@ def release_one(ledger: Ledger, tasks: LockedTasks, ref: AttemptRef) -> Result:
     expected_state = TaskState.RUNNING if ref.unsent else TaskState.RESERVED
     if row is None or not row.is_held_by(ref, expected_state):
         return tasks.refusal(ref)
-    if ref.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
-        return tasks.refusal(ref)  # A claim never starts such a task, so it may have run and is unsafe to repeat.
+    if ref.unsent and not _may_have_started_in_claim(row, ref):
+        return tasks.refusal(ref)  # The worker has asked for this start, so the task may have run.
     if ref.unsent:
         _undo_start(ledger, row, ref.attempt_id)
     else:
         ledger.move(row, TaskState.READY, changes=_release_backoff(ledger.tx, row))
     return Result(ref.attempt_id, Answer.RELEASED)
+
+
+def _may_have_started_in_claim(row: TaskRow, ref: AttemptRef) -> bool:
+    return row.steps != Steps.OPEN and (row.retry_mode == RetryMode.SAFE or ref.may_be_unsafe)
 
 
 def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:

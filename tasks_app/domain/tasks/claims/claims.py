@@ -3,7 +3,7 @@
 In one *round*, a claim reads candidates, lets a policy order them, and locks and assigns the first free ones. Another
 follows if a task turns out to be expired or blocked, or if others have locked more tasks than were read.
 
-An offered task is RESERVED, or already RUNNING if it is safe to retry and the worker will run it without asking.
+An offered task is RESERVED, or already RUNNING if the worker will run it without asking.
 """
 
 import time

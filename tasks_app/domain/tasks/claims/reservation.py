@@ -23,7 +23,7 @@ from tasks_app.domain.tasks.ordering import late_attempts
 from tasks_app.domain.tasks.records.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
-from tasks_app.rules.attempt_items import Starter
+from tasks_app.rules.attempt_items import UNDECLARED, Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 
@@ -159,8 +159,11 @@ def assign_tasks(
             continue
         if not permits.acquire(task):
             continue
-        starter = request.starter if _may_start(task, request, locked.consumer, capacity) else None
-        _assign(ledger, task, request.claimant.session_id, starter)
+        may_start = _may_start(task, request, locked.consumer, capacity)
+        if may_start and task.retry_mode != RetryMode.SAFE:
+            offer = replace(offer, suits_unsafe_start=True)
+            may_start = request.unsafe_starts is not None and request.unsafe_starts.admit(task)
+        _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
         capacity.subtract(task)
         isolation.note_assigned(task)
         _note_keyless_turn(ledger, task, capacity)
@@ -187,27 +190,32 @@ def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
 
 def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
     """Whether the claim may start the task, instead of only reserving it."""
-    if task.retry_mode != RetryMode.SAFE:
-        return False  # If the offer were lost, the task would become UNKNOWN.
-    if request.starter is not None and request.starter.reconciles(task.handler_ref):
-        return False  # A lost task with a reconcile function becomes UNKNOWN too, even if it has retries.
-    if consumer is None or not consumer.in_scope(task.queue_id):
+    if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
         return False
+    if request.starter.reconciles(task.handler_ref):
+        return False  # If the offer were lost, the task would become UNKNOWN, even if it has retries.
     if capacity.limits.has_start_rate or task.steps:
         return False  # Only a separate `start` counts against rate limits and sends recorded steps.
-    if request.starts_ahead:  # The task may have to wait on the worker for a free slot.
-        return _may_start_ahead(task) and not capacity.limits.is_limited(task)
+    if task.retry_mode != RetryMode.SAFE:
+        is_allowed = request.unsafe_starts is not None and _suits_unsafe_start(task, request.starter)
+        return is_allowed and _may_wait_as_running(task, capacity)
+    if request.starts_ahead:  # If the worker is lost while the task waits for a slot, the attempt counts.
+        return can_survive_loss(task) and _may_wait_as_running(task, capacity)
     return True
 
 
-def _may_start_ahead(task: TaskRow) -> bool:
-    """Whether the task may be recorded as RUNNING while it still waits on the worker for a slot.
-
-    That wait would use up a timeout or deadline, and occupy a resource key. And if the worker is lost meanwhile, the
-    attempt counts, so the task must have a retry left.
-    """
+def _may_wait_as_running(task: TaskRow, capacity: Capacity) -> bool:
+    """A wait for a slot would use up a timeout or deadline, and occupy a resource key or a scarce permit."""
     has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
-    return can_survive_loss(task) and not has_time_limit and task.resource_ref is None
+    return not has_time_limit and task.resource_ref is None and not capacity.limits.is_limited(task)
+
+
+def _suits_unsafe_start(task: TaskRow, starter: Starter) -> bool:
+    """Whether a crash before the task runs would only make it UNKNOWN.
+
+    An atomic task would fail instead, and a key or a sequence would make other tasks wait for an operator.
+    """
+    return not task.excludes_others and starter.declarations.get(task.handler_ref, UNDECLARED) == UNDECLARED
 
 
 def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:

@@ -1,7 +1,7 @@
 """The input and the result of a claim."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
@@ -57,6 +57,24 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 
 
 @dataclass(frozen=True, slots=True)
+class UnsafeStarts:
+    """Lets one claim start up to `limit` tasks that are not safe to repeat.
+
+    `tasks` also has those of a transaction that was rolled back or never answered. The caller must release what the
+    claim does not offer, because an expired lease would make it UNKNOWN.
+    """
+
+    limit: int
+    tasks: list[TaskRow] = field(default_factory=list)
+
+    def admit(self, task: TaskRow) -> bool:
+        if len(self.tasks) >= self.limit:
+            return False
+        self.tasks.append(task)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
 class ClaimRequest:
     """A session's request for up to `limit` tasks.
 
@@ -74,6 +92,7 @@ class ClaimRequest:
     allocate: Allocate = in_order
     starter: Starter | None = None
     starts_ahead: bool = False
+    unsafe_starts: UnsafeStarts | None = None
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     is_speculative: bool = False
@@ -99,6 +118,7 @@ class Offer:
     traceparent: str | None
     parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
     is_limited: bool = False  # it takes a scarce permit, which another worker may be waiting for
+    suits_unsafe_start: bool = False  # the claim has started it as one of its `unsafe_starts`, or would have with room
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from tasks_app import ids
+from tasks_app.databases.row_leases import RowLease
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain.alerts.problems import Kind, Problem
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
@@ -60,10 +61,11 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
 
     The alert covers one problem. If an alert for each would exceed the rate limit, it covers all that are due.
     """
-    row, now_us = _row_of(channel), database_now_us()
+    lease = _lease_of(channel)
+    row, now_us = lease.row, database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
     alerts_left = _alerts_left(channel, us_until_full=refilled_at - now_us)
-    if from_datetime(row.next_at) > now_us or alerts_left < 1:
+    if lease.ends_at > now_us or alerts_left < 1:
         return None
     began = time.monotonic()
     problems = find()
@@ -72,12 +74,12 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     sent = _still_relevant(row.sent, problems, repeat_before)
     due = [problem for problem in problems if _is_due(problem, sent.get(problem.key, _Sent()), now_us, repeat_before)]
     if not due:
-        _record_empty_search(row, sent, search_seconds)
+        _record_empty_search(lease, sent, search_seconds)
         return None
     covered = due if len(due) > alerts_left else [_next_problem(row, due)]
     new_claim = Claim(ids.new_id(now_us), covered)
     claimed = json.dumps(sent | {problem.key: _Sent(max(problem.times), now_us) for problem in new_claim.problems})
-    is_ours = _update(row, CLAIM_SECONDS, claim_id=new_claim.claim_id, claimed=claimed, refilled_at=refilled_at)
+    is_ours = lease.hold(CLAIM_SECONDS, claim_id=new_claim.claim_id, claimed=claimed, refilled_at=refilled_at)
     return new_claim if is_ours else None
 
 
@@ -86,11 +88,11 @@ def _alerts_left(channel: Channel, *, us_until_full: int) -> int:
     return BUCKET_ALERTS - spent
 
 
-def _record_empty_search(row: AlertChannel, sent: dict[str, _Sent], search_seconds: float) -> None:
+def _record_empty_search(lease: RowLease[AlertChannel], sent: dict[str, _Sent], search_seconds: float) -> None:
     """Stores `sent` if it has changed. After a slow search, it also blocks the channel, to spare the database."""
     pause_seconds = PAUSE_RATIO * search_seconds if search_seconds > SLOW_SEARCH_SECONDS else 0
-    if pause_seconds or json.dumps(sent) != row.sent:
-        _update(row, pause_seconds, sent=json.dumps(sent))
+    if pause_seconds or json.dumps(sent) != lease.row.sent:
+        lease.hold(pause_seconds, sent=json.dumps(sent))
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
@@ -122,12 +124,9 @@ def namespaces_alerted(kind: Kind) -> set[str]:
     return set(rows.values_list("namespace_id", flat=True))
 
 
-def _row_of(channel: Channel) -> AlertChannel:
-    rows = AlertChannel.objects.filter(pk=channel.channel_id)
-    if row := rows.first():
-        return row
+def _lease_of(channel: Channel) -> RowLease[AlertChannel]:
     never = to_datetime(0)
-    new = AlertChannel(
+    blank = AlertChannel(
         channel_id=channel.channel_id,
         namespace_id=channel.namespace_id,
         kind=channel.kind.value,
@@ -135,8 +134,7 @@ def _row_of(channel: Channel) -> AlertChannel:
         refilled_at=never,
         sent=_NOTHING_SENT,
     )
-    run_idempotent_transaction(lambda tx: AlertChannel.objects.bulk_create([new], ignore_conflicts=True))
-    return rows.get()
+    return RowLease(blank, "next_at", "refilled_at")
 
 
 def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int) -> dict[str, _Sent]:
@@ -155,16 +153,3 @@ def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int
 def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
     has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
     return has_news and sent.at <= repeat_before
-
-
-def _update(row: AlertChannel, wait_seconds: float, **columns: str | int) -> bool:
-    """Writes the columns, and blocks the channel for `wait_seconds`. Returns False if another process wrote first.
-
-    Every write changes `next_at`, so that column shows whether the row is still as it was read.
-    """
-
-    def write(tx: Tx) -> int:
-        unchanged = AlertChannel.objects.filter(pk=row.pk, next_at=row.next_at, refilled_at=row.refilled_at)
-        return unchanged.update(next_at=tx.now_us + int(wait_seconds * US_PER_SECOND), **columns)
-
-    return run_idempotent_transaction(write) == 1

@@ -11,7 +11,6 @@ import json
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import datetime
 from typing import Any, Final
 
 from django.db.models import QuerySet, Window
@@ -19,7 +18,8 @@ from django.db.models.functions import RowNumber
 
 from tasks_app import models
 from tasks_app.databases.bookmarks import bookmarks
-from tasks_app.databases.transactions import Tx, reading, run_transaction
+from tasks_app.databases.row_leases import RowLease
+from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import attention, halts, snapshots, statistics
 from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
 from tasks_app.domain.upkeep import checks
@@ -137,41 +137,21 @@ def _parsed(text: str) -> Observation:
 
 
 def observe_if_due() -> bool:
-    """Takes an observation if it is due and no other node has begun one. Returns whether it stored one.
-
-    The row's `due_at` also serves as a lease: a node moves it ahead, and stores its result only if it is unchanged.
-    """
-    lease_until, previous_json = run_transaction(_take_lease)
-    if lease_until is None:
+    """Takes an observation if it is due and no other node has begun one. Returns whether it stored one."""
+    lease = RowLease(models.Observation(pk=_ROW, due_at=to_datetime(0)), "due_at")
+    if lease.ends_at > database_now_us() or not lease.hold(LEASE_SECONDS):
         return False
-    before = _EMPTY if previous_json is None else _parsed(previous_json)
+    before = _EMPTY if lease.row.data is None else _parsed(lease.row.data)
     observation = _observe(before)
     pause = max(INTERVAL_SECONDS, PAUSE_RATIO * observation.seconds)
     data = json.dumps(asdict(observation), separators=(",", ":"))
-    next_due_at = run_transaction(lambda tx: _reschedule(tx, lease_until, pause, data=data))
-    if next_due_at is None:
+    if not lease.hold(pause, data=data):
         return False
     _log_starvation(_not_among(observation.starving, before.starving), began=True)
     _log_starvation(_not_among(before.starving, observation.starving), began=False)
     _log_lateness(before, observation)
     _log_new_drifts(before, observation)
     return True
-
-
-def _take_lease(tx: Tx) -> tuple[datetime | None, str | None]:
-    """Returns the end of this node's lease, or None if it got none, and the JSON of the previous observation."""
-    row, _ = models.Observation.objects.get_or_create(pk=_ROW, defaults={"due_at": to_datetime(0)})
-    is_due = from_datetime(row.due_at) <= tx.now_us
-    if not is_due:
-        return None, row.data
-    return _reschedule(tx, row.due_at, LEASE_SECONDS), row.data
-
-
-def _reschedule(tx: Tx, expected_due_at: datetime, seconds: float, **columns: Any) -> datetime | None:
-    """Moves `due_at` to `seconds` from now, and returns the new time. Returns None if another node has moved it."""
-    new_due_at = to_datetime(tx.now_us + int(seconds * US_PER_SECOND))
-    unchanged = models.Observation.objects.filter(pk=_ROW, due_at=expected_due_at)
-    return new_due_at if unchanged.update(due_at=new_due_at, **columns) else None
 
 
 def _log_new_drifts(before: Observation, now: Observation) -> None:

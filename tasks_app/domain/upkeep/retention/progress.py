@@ -8,8 +8,9 @@ from typing import Final
 
 from django.conf import settings
 
-from tasks_app.databases.transactions import database_now_us, run_idempotent_transaction
-from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
+from tasks_app.databases.row_leases import RowLease
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import RetentionProgress
 
 LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that one server keeps the lease
@@ -86,42 +87,33 @@ class Lease:
     """The right to run retention. It only saves work: two processes that delete at once do no harm."""
 
     def __init__(self, seconds: float = LEASE_SECONDS) -> None:
-        self._term_us = round(seconds * US_PER_SECOND)
+        self._seconds = seconds
         self._holder = secrets.token_hex(16)
+        self._taken: RowLease[RetentionProgress] | None = None
         self._renewed_at = 0.0
 
     def take(self, *, from_others: bool = False) -> Progress | None:
         """Returns the stored progress, or None if another process holds the lease and `from_others` is false."""
-        row = RetentionProgress.objects.filter(pk=_ONLY_ROW_ID).first() or self._create_row()
+        blank = RetentionProgress(pk=_ONLY_ROW_ID, holder=self._holder, held_until=to_datetime(0), data="{}")
+        lease = RowLease(blank, "held_until", "holder")
         now_us = database_now_us()
         # A lease that ends later than this was written before the clock was set back, and is ignored.
         latest_plausible_end = now_us + 2 * LEASE_SECONDS * US_PER_SECOND
-        is_held = now_us < from_datetime(row.held_until) < latest_plausible_end
-        if is_held and row.holder != self._holder and not from_others:
+        is_held_by_other = now_us < lease.ends_at < latest_plausible_end and lease.row.holder != self._holder
+        if (is_held_by_other and not from_others) or not lease.hold(self._seconds, holder=self._holder):
             return None
-        if not self._update(row.holder, held_until=to_datetime(now_us + self._term_us)):
-            return None
-        return _from_json(row.data)
+        self._taken, self._renewed_at = lease, time.monotonic()
+        return _from_json(lease.row.data)
 
     def renew(self, progress: Progress) -> bool:
         """Stores the progress, and returns whether this process still holds the lease."""
-        held_until = to_datetime(database_now_us() + self._term_us)
-        return self._update(self._holder, held_until=held_until, data=_to_json(progress))
+        self._renewed_at = time.monotonic()
+        return self._taken is not None and self._taken.hold(self._seconds, data=_to_json(progress))
 
     def renew_if_due(self, progress: Progress) -> bool:
         """Like `renew`, but returns True without a write if the last one was less than `RENEW_SECONDS` ago."""
         return time.monotonic() < self._renewed_at + RENEW_SECONDS or self.renew(progress)
 
     def release(self) -> None:
-        self._update(self._holder, held_until=to_datetime(0))
-
-    def _update(self, expected_holder: str, **columns: object) -> bool:
-        """Makes this process the holder and writes `columns`. Returns False if a third process has the row by now."""
-        row = RetentionProgress.objects.filter(pk=_ONLY_ROW_ID, holder__in=[expected_holder, self._holder])
-        self._renewed_at = time.monotonic()
-        return bool(run_idempotent_transaction(lambda tx: row.update(holder=self._holder, **columns)))
-
-    def _create_row(self) -> RetentionProgress:
-        row = RetentionProgress(progress_id=_ONLY_ROW_ID, holder=self._holder, held_until=to_datetime(0), data="{}")
-        run_idempotent_transaction(lambda tx: RetentionProgress.objects.bulk_create([row], ignore_conflicts=True))
-        return row
+        if self._taken is not None:
+            self._taken.hold(0)

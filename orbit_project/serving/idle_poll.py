@@ -22,13 +22,10 @@ _SEQUENCES_PERIOD: Final = 10
 
 
 class IdlePoll:
-    """Chooses the loops that each poll asks about.
-
-    Every loop adds subqueries, which the database must plan. So a loop is asked about only as often as it would run.
-    """
+    """Asks about each loop only as often as it would run, because the database must plan every subquery."""
 
     def __init__(self, loops: Sequence[Loop]) -> None:
-        self._periods = {  # the number of polls from one question about a loop to the next
+        self._periods = {
             loop: 1 if loop.name in _ALWAYS_POLLED else ceil(loop.seconds / POLL_SECONDS) for loop in loops
         }
         self._steps = count()
@@ -40,10 +37,7 @@ class IdlePoll:
 
 
 def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
-    """Tells each loop whether it is idle.
-
-    If the query fails, no loop is treated as idle. Otherwise one locked table would stop them all.
-    """
+    """If the query fails, no loop counts as idle. Otherwise one locked table would stop them all."""
     idle: set[str] = set()
     try:
         idle = idle_loops({loop.name for loop in loops}, with_sequences=with_sequences)

@@ -1,11 +1,7 @@
 """Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/dispatch.md).
 
-A notification tells the other servers that this one has committed events, so that they need not poll while idle. A
-server may rely on that only while notifications reach it, and while every live server sends them.
-
-The listener tests both conditions every few seconds, in a *probe*. If every live server has a listener, it sends itself
-a notification, the *echo*. When the echo arrives, it calls `PollPace.trust_for(seconds)`, which lets this server poll
-less until the next echo is due. If an echo is missing, the trust runs out. `trust_for(0)` ends it at once.
+A server may poll less only while notifications reach it, and every live server sends them. A *probe* tests both: if
+every live server has a listener, it sends itself an *echo*, whose arrival renews the trust in notifications.
 """
 
 import asyncio
@@ -39,30 +35,23 @@ _ECHO: Final = "echo"
 
 
 def should_listen(configuration: Configuration) -> bool:
-    """Whether this server runs a listener: notifications are enabled, and the database supports them.
-
-    The listener occupies a database connection. A pool with fewer than EMBEDDED_DATABASE_CONNECTIONS cannot spare one.
-    """
+    """The listener occupies a database connection, which a small pool cannot spare."""
     limit = configuration.database_connections
     has_room = limit is None or limit >= EMBEDDED_DATABASE_CONNECTIONS
     return configuration.database_notify and has_room and backend_of(connections[DATABASE]).channel is not None
 
 
 class Listener:
-    """The server starts and stops this with its other parts. While it is disconnected, all servers poll.
-
-    `incarnation` is the id of this run of the process. Its notifications carry it, so that it can ignore its own.
-    """
+    """Its notifications carry its `incarnation`, so that it can ignore its own."""
 
     name = "listener"
-    # The listener never delays a drain.
     is_drained = True
     attempts_running = 0
 
     def __init__(self, incarnation: str, pace: PollPace) -> None:
         self._incarnation = incarnation
         self._pace = pace
-        self._is_alone = False  # No other server listens, so there is nobody to notify.
+        self._is_alone = False
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="orbit-listener", daemon=True)
         self._cleanup = contextlib.ExitStack()
@@ -80,12 +69,12 @@ class Listener:
 
     async def stop(self) -> None:
         self._stopping.set()
-        self._request_notification()  # This wakes the thread, so that it sees `_stopping`.
+        self._request_notification()
         await asyncio.to_thread(self._thread.join, STOP_SECONDS)
         self._cleanup.close()
 
     def _announce(self) -> None:
-        """Makes the listener's thread notify the other servers of a commit. Any thread may call it."""
+        """Any thread may call it."""
         if not self._is_alone:
             self._request_notification()
         self._in_loop(self._pace.note_own_notification)
@@ -99,10 +88,10 @@ class Listener:
             self._loop.call_soon_threadsafe(action)
 
     def _run(self) -> None:
-        borrow_for(LISTENER_KEY)  # This thread's connection counts against its own share of the connection pool.
+        borrow_for(LISTENER_KEY)
         channel = backend_of(connections[DATABASE]).channel
         while channel is not None and not self._stopping.is_set():
-            if first_start.holds_work():  # The database has yet to get its first migration.
+            if first_start.holds_work():
                 self._stopping.wait(RECONNECT_SECONDS)
                 continue
             try:
@@ -133,7 +122,6 @@ class Listener:
                 self._deliver(set(subscription.receive()))
 
     def _probe(self, channel: Channel) -> None:
-        """Sends the echo if every live server has a listener. Otherwise the count is 0, and this server polls again."""
         listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
         self._is_alone = listener_count == 1
         if not listener_count:

@@ -1,8 +1,4 @@
-"""Lists the periodic work of a node: sweeps, plans, retention and metrics collection.
-
-Each job has its own thread, so that a long retention run never delays a sweep. The frequent loops run only while
-`idle_poll` finds work for them.
-"""
+"""Lists the periodic work of a node. Each job has its own thread, so that retention never delays a sweep."""
 
 import threading
 import time
@@ -42,7 +38,6 @@ FOLDING_STOP_SECONDS = 3.0  # the same for the last run of the loop `ranking`
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
-    """Returns the loops of the maintenance role. A loop's step returns True if more work remains."""
     parents = ParentWaker()
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
@@ -57,25 +52,18 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("sessions", 60.0, _prune_sessions, load=load),
-        # Retention pauses between its batches, so with `paces_itself` the loop does not limit their number.
         Loop("retention", 120.0, Retention().step, load=load, paces_itself=True),
     ]
     return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, idle_poll.IdlePoll(jobs).step, load=load)]
 
 
 def counting(load: Load = UNLOADED) -> Loop:
-    """The loop that stores this process's counters. Every process that accepts or runs tasks needs it.
-
-    Stop it after everything that changes tasks, because it stores the remaining counts when it stops.
-    """
+    """Stop this loop after everything that changes tasks, because it stores the remaining counts when it stops."""
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load, runs_at_stop=True)
 
 
 def naming(load: Load = UNLOADED) -> Loop:
-    """The loop that looks up the names for this process's metrics and log. Run it wherever `counting` runs.
-
-    It queries only after the first task of a queue and handler, and so keeps no connection.
-    """
+    """It queries only after the first task of a queue and handler, and so keeps no connection."""
 
     def step() -> None:
         recorder.name_waiting(names_of)
@@ -85,16 +73,11 @@ def naming(load: Load = UNLOADED) -> Loop:
 
 
 def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
-    """Returns the loop that maintains this process's count parts."""
     return Loop("count parts", count_parts.STEP_SECONDS, count_parts.PartUpkeep(incarnation).step, load=load)
 
 
 def ranking(load: Load = UNLOADED) -> Loop:
-    """Returns the loop that writes this process's deferred changes to fairness keys.
-
-    The changes decide the keys' *ranks*: the order in which a queue serves its keys. The loop's interval is infinite,
-    so it runs only when a deferred change wakes it.
-    """
+    """Returns the loop that writes deferred changes to fairness keys. It runs only when one wakes it."""
     writer, wakeup = RankWriter(), deferred.unwritten.wakeup
     return Loop("key ranks", inf, writer.step, wake=wakeup, load=load, runs_at_stop=True, last_work=writer.write)
 
@@ -104,10 +87,7 @@ def bookmarking(load: Load = UNLOADED) -> Loop:
 
 
 def catch_up(seconds: float) -> None:
-    """Runs the slower maintenance jobs now, each in a thread, until they have no work or the time is up.
-
-    A burst's node calls this before it stops, because its loops may not have come round to these jobs yet.
-    """
+    """Runs the slower jobs now. With `--burst`, the server may stop before their loops have come round."""
     ends_at = time.monotonic() + seconds
     jobs: dict[str, Callable[[], bool | None]] = {
         "erasure": erase_due,
@@ -125,7 +105,7 @@ def catch_up(seconds: float) -> None:
         try:
             while time.monotonic() < ends_at and jobs[name]():
                 pass
-        except Exception as error:  # As in a loop, it is logged, and the next run may succeed.
+        except Exception as error:
             telemetry.loop_failing(name, error)
         finally:
             connections.close_all()

@@ -40,7 +40,7 @@ FLUSH_SECONDS = 0.5  # time to send the last close frames and rejections
 POOL_CLOSE_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.05
 SWITCH_SECONDS = 0.0005  # how soon a thread must give up the GIL to one that waits
-GC_THRESHOLDS = (10_000, 10, 100)  # for `gc.set_threshold`; the first and last are far above the defaults
+GC_THRESHOLDS = (10_000, 10, 100)
 
 
 class Part(Protocol):
@@ -68,7 +68,7 @@ class Part(Protocol):
 
 @dataclass(eq=False)
 class Node:
-    """An Orbit node. `websocket_paths` maps each WebSocket path to its maximum message size."""
+    """`websocket_paths` maps each WebSocket path to its maximum message size."""
 
     configuration: Configuration
     roles: Sequence[str]
@@ -76,8 +76,8 @@ class Node:
     websocket_application: AsgiApplication
     websocket_paths: Mapping[bytes, int]
     changed: Callable[[Sequence[Wait]], set[Key]]
-    owner_of: Callable[[str], TokenOwner | None]  # returns None for an invalid token
-    relay: HintRelay  # passes hints to subscribers in the event loop; unrelated to an outbox's relay
+    owner_of: Callable[[str], TokenOwner | None]
+    relay: HintRelay
     throttle: Throttle
     api_pool: BoundedPool | None = None
 
@@ -109,10 +109,7 @@ class Node:
         self._force_stop = False
 
     def run(self, source: socket.socket | Receiver, *, drain_seconds: float, on_ready: Callable[[], None]) -> None:
-        """Serves until SIGTERM or SIGINT, then drains. An exception from starting a part propagates.
-
-        Connections come from `source`: a socket that is bound but not yet listening, or a supervisor.
-        """
+        """Serves until SIGTERM or SIGINT, then drains. `source` is a bound socket or a supervisor."""
         watchdog.start()
         self._server.serve(self._main(source, drain_seconds, on_ready))
 
@@ -145,7 +142,6 @@ class Node:
         self._stop_requested.set()
 
     async def _drain(self, seconds: float) -> None:
-        """Performs steps 1 to 3 of the module's docstring, within `seconds`."""
         telemetry.drain_begins(seconds=seconds)
         self._server.is_draining = True
         self._front.drain()
@@ -164,7 +160,6 @@ class Node:
         return not self._server.exchanges and all(part.is_drained for part in self.parts)
 
     async def _stop(self, parts: Sequence[Part]) -> None:
-        """Performs steps 4 and 5 of the module's docstring, and closes the thread pools."""
         self.relay.stop()
         for part in reversed(parts):
             try:
@@ -177,10 +172,7 @@ class Node:
             pool.close(wait_seconds=POOL_CLOSE_SECONDS)
 
     async def _until(self, condition: Callable[[], bool], seconds: float) -> None:
-        """Waits until the condition is true, `seconds` have passed, or a second signal arrives.
-
-        Polling is enough here: the awaited work finishes in many places, and a node shuts down only once.
-        """
+        """Polling is enough, because the awaited work finishes in many places, and a node shuts down only once."""
         end = time.monotonic() + seconds
         while not condition() and time.monotonic() < end and not self._force_stop:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_SECONDS)
@@ -191,7 +183,6 @@ def new_api_pool(configuration: Configuration, load: Load) -> BoundedPool:
 
 
 def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> BoundedPool:
-    """Creates a thread pool with metrics. With `billed_as`, the throttle charges callers for its processor time."""
     pool = BoundedPool(
         name, threads=threads, waiting_max=threads * API_WAITING_PER_THREAD, billed_as=billed_as, load=load
     )
@@ -200,7 +191,6 @@ def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> Boun
 
 
 def _keep_the_loop_responsive() -> None:
-    """Tunes the interpreter so that threads and garbage collection delay the event loop less. Call it after loading."""
     # The loop releases the GIL on every read and write, and by default waits 5 ms each time to reacquire it.
     sys.setswitchinterval(SWITCH_SECONDS)
     # Garbage collection blocks everything. Exclude the objects loaded so far, and make full collections rare.

@@ -58,7 +58,6 @@ MAINTENANCE_STOP_SECONDS = 1.0
 class LoopsPart:
     """Periodic work, in threads of its own. It continues during a drain: leases and deadlines do not wait."""
 
-    # The loops never delay a drain.
     is_drained = True
     attempts_running = 0
 
@@ -79,7 +78,6 @@ class LoopsPart:
 
 
 def parse_roles(text: str) -> tuple[str, ...]:
-    """`api,workers` as a tuple in the usual order. Raises ValueError for an unknown or missing role."""
     names = {part.strip() for part in text.split(",")} - {""}
     if unknown := names - set(ROLES):
         raise ValueError(f"unknown role {min(unknown)}; the roles are {', '.join(ROLES)}")
@@ -91,7 +89,6 @@ def parse_roles(text: str) -> tuple[str, ...]:
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     configuration = settings.ORBIT
     load = Load()
-    # `relay` passes hints from threads to the event loop. It is unrelated to `outbox_relay`, which sends entries.
     relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}
     address = configuration.node_addr
@@ -99,7 +96,6 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     if "workers" in roles:
         hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
 
-    # Every server has this part. It records the server's heartbeat, and serves storage nodes if the roles say so.
     lifecycle = LifecyclePart(
         owner=Owner(configuration.node_id),
         roles=roles,
@@ -151,7 +147,6 @@ def _metrics_part(load: Load) -> LoopsPart:
 
 
 def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
-    """Returns the periodic work that this kind of database needs from every server, whatever its roles."""
     parts: list[Part] = []
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:

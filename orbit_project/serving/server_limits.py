@@ -35,17 +35,14 @@ OVERLOAD_SOCKETS_PER_TURN = 3
 ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32  # jobs that may wait in a pool's queue, for each of its threads
 PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics
-CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
-CALLER_CACHE_SECONDS = 10  # until a token that is in use is looked up again
-# A flooding caller retries as soon as it is refused. So its refusals are delayed until it gets about
-# REFUSALS_PER_SECOND of them, but no delay exceeds REFUSAL_SECONDS_MAX.
+CALLERS_KNOWN_MAX = 10_000
+CALLER_CACHE_SECONDS = 10
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000
-SUBSCRIBERS_MAX = 256  # WebSockets that receive the event feed
-# A caller that has used up its share of the processor must wait. This many of its requests may wait, and as many of its
-# handshakes.
+SUBSCRIBERS_MAX = 256
+# How many of a throttled caller's requests may wait, and how many of its handshakes.
 THROTTLED_MAX = 256
-THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # the total size of the waiting requests' bodies
+THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8
 
 assert HEAD_SECONDS < REQUEST_SECONDS
 assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES

@@ -75,10 +75,7 @@ def access(
 
 
 def refused(refusal: Refusal) -> None:
-    """Counts and logs the rejection of a handshake or of an incomplete or malformed request.
-
-    These get no line in the access log.
-    """
+    """These requests get no line in the access log."""
     count_refusal(refusal)
     _log.info(
         "request rejected before it reached the application",
@@ -89,7 +86,7 @@ def refused(refusal: Refusal) -> None:
 
 
 def count_refusal(refusal: Refusal) -> None:
-    """Counts a rejection without logging it. Its request has an access log line, and a flood should add no more."""
+    """Its request has a line in the access log, and a flood should add no more."""
     REFUSED.labels(code=refusal.code).inc()
 
 
@@ -110,7 +107,6 @@ def front_failed(error: BaseException, *, request_id: str) -> None:
 
 
 def caller_unknown(error: BaseException) -> None:
-    """Logs that the lookup of a token has failed with an error. An invalid token is not logged here."""
     _log.warning("the application of a token could not be looked up", **error_fields(error))
 
 
@@ -133,7 +129,6 @@ def node_ready(configuration: Configuration, roles: Sequence[str]) -> None:
 
 
 def process_ended(*, number: int, status: int, restart_seconds: float) -> None:
-    """Logs a process that exited or was killed. A negative status is the signal number."""
     _log.error("a node process exited", process=number, status=status, restart_seconds=restart_seconds)
 
 
@@ -150,7 +145,6 @@ def drain_begins(*, seconds: float) -> None:
 
 
 def drain_ended(*, attempts_running: int, requests_open: int) -> None:
-    """Logs the end of a drain. `attempts_running` keep their leases; `requests_open` were aborted."""
     _log.info("drain ended", attempts_running=attempts_running, requests_open=requests_open)
 
 
@@ -164,5 +158,4 @@ def change_detection_status(error: BaseException | None) -> None:
 
 
 def role_failed(role: str, error: BaseException) -> None:
-    """Logs an error in a part of the node, or in the server's periodic tick. `role` is the name of either."""
     _log.error("a node component failed", role=role, exc_info=error)

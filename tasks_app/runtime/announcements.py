@@ -19,14 +19,13 @@ WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks
 
 
 class Announcer:
-    """Sends notifications at a limited rate. It has no lock, because a race costs only one more notification."""
+    """It has no lock, because a race costs only one more notification."""
 
     def __init__(self) -> None:
         self._send: Callable[[], None] = _send_on_own_connection
         self._silent_until = self._work_silent_until = 0.0
 
     def announce(self, *, adds_work: bool) -> None:
-        """Notifies the servers after a commit, unless it has just done so. `adds_work` says that tasks became ready."""
         now = time.monotonic()
         silent_until = self._work_silent_until if adds_work else self._silent_until
         if now < silent_until or not settings.ORBIT.database_notify:
@@ -47,7 +46,7 @@ class Announcer:
 
 
 def _send_on_own_connection() -> None:
-    if (channel := backend_of(connections[DATABASE]).channel) is not None:  # None: the engine has no notifications
+    if (channel := backend_of(connections[DATABASE]).channel) is not None:
         try:
             channel.notify("")
         except Error as error:  # The commit has happened, and a poll finds its events.

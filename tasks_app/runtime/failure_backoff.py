@@ -24,7 +24,6 @@ class FailureBackoff[T: Hashable]:
         self._failures: dict[T, tuple[int, float]] = {}  # id -> (consecutive failures, time until which it is skipped)
 
     def __contains__(self, item_id: T) -> bool:
-        """Whether the last try of this item failed."""
         return item_id in self._failures
 
     def skipped(self) -> set[T]:
@@ -37,11 +36,11 @@ class FailureBackoff[T: Hashable]:
         return {item_id for item_id, (_, until) in known if until > now}
 
     def failed(self, item_id: T, error: BaseException, **names: Any) -> None:
-        """Skips the item for a while, and logs the failure with `names`. Raises `error` if the row is not its cause."""
+        """Raises `error` if the row is not its cause."""
         if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(item_id, (0, 0.0))[0] + 1
-        pause = min(PAUSE_SECONDS_MAX, 2.0 ** min(count, _DOUBLINGS_MAX) - 2)  # 0, 2, 6, 14, … seconds
+        pause = min(PAUSE_SECONDS_MAX, 2.0 ** min(count, _DOUBLINGS_MAX) - 2)
         self._failures[item_id] = (count, time.monotonic() + pause)
         telemetry.due_change_failed(self._kind, error, failures=count, pause_seconds=pause, **names)
 

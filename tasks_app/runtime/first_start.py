@@ -21,20 +21,19 @@ NOT_MIGRATED: Final = "the database is not migrated yet: run manage.py migrate"
 
 
 class _Schema(Enum):
-    UNKNOWN = auto()  # not checked yet
-    MISSING = auto()  # The database was empty, and `migrate` has not finished.
+    UNKNOWN = auto()
+    MISSING = auto()
     PRESENT = auto()
 
 
 class FirstStart:
-    """Tracks the first migration. It has no lock, because a race between threads only repeats a check."""
+    """It has no lock, because a race between threads only repeats a check."""
 
     def __init__(self) -> None:
         self._schema = _Schema.PRESENT  # assumed, unless `watch` is called
         self._checked_at = -math.inf
 
     def watch(self) -> None:
-        """Declares that this process may have started before `migrate`. The database need not be reachable yet."""
         self._schema = _Schema.UNKNOWN
 
     def is_pending(self) -> bool:

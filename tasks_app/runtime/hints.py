@@ -9,21 +9,19 @@ logger = logging.getLogger(__name__)
 
 
 class HintKind(Enum):
-    WORK_ADDED = "work_added"  # a task became claimable in the queue
+    WORK_ADDED = "work_added"
     CAME_DUE = "came_due"  # a task of the application is due; another node may have made it claimable
     PERMIT_FREED = "permit_freed"  # a task of the queue or its application ended or was released
     LIMITS_CHANGED = "limits_changed"  # of the queue, or of the namespace if no queue is given; includes pausing
     TASK_CHANGED = "task_changed"  # the revision of a task grew; detail: its state
-    CANCEL_REQUESTED = "cancel_requested"  # a running attempt should stop
+    CANCEL_REQUESTED = "cancel_requested"
     ATTEMPT_REVOKED = "attempt_revoked"  # a reservation or a lease is gone; detail: the reason
-    CHILD_ENDED = "child_ended"  # a child of the given task ended
+    CHILD_ENDED = "child_ended"
     CREDENTIAL_CHANGED = "credential_changed"  # revoked, expired or narrowed
 
 
 @dataclass(frozen=True, slots=True)
 class Hint:
-    """What a commit has changed. Only the fields that apply to its kind are set."""
-
     kind: HintKind
     application_id: str = ""
     namespace_id: str = ""
@@ -42,7 +40,7 @@ _listeners: list[Listener] = []
 
 
 def subscribe(listener: Listener) -> Callable[[], None]:
-    """Calls `listener` with each hint in the publisher's thread; it must not block. Call the result to unsubscribe."""
+    """`listener` runs in the publisher's thread, and must not block. Call the result to unsubscribe."""
     _listeners.append(listener)
     return lambda: _listeners.remove(listener)
 

@@ -8,17 +8,14 @@ from typing import Final
 
 
 class Use(Enum):
-    """What a caller uses processor time for. Each has a share of its own."""
-
     REQUESTS = "requests"
     RUNNING_TASKS = "running tasks"
 
 
 @dataclass(slots=True, eq=False)
 class Load:
-    """The load of one node. Thread pools append to `processor_times`; the throttle reads that and sets the rest."""
+    """Thread pools append to `processor_times`. The throttle reads that, and sets the rest."""
 
-    # (caller, use, seconds) of each finished job.
     processor_times: deque[tuple[Hashable, Use, float]] = field(default_factory=lambda: deque(maxlen=10_000))
 
     # Whether the event loop still lags although busy callers are throttled. Periodic loops then pause between batches.

@@ -14,7 +14,7 @@ _SMOOTHING: Final = 8  # The average follows about this many transactions.
 
 
 class Patience:
-    """How long to wait for a running transaction. Threads may share it, because a lost update does no harm."""
+    """Threads may share it, because a lost update does no harm."""
 
     def __init__(self, seconds_min: float = BATCH_WAIT_SECONDS) -> None:
         self._seconds_min = seconds_min

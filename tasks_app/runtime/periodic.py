@@ -1,7 +1,4 @@
-"""Periodic work: calls a function repeatedly, in a thread and with a database connection of its own.
-
-A failing loop logs once, retries with a growing pause, and logs when it recovers.
-"""
+"""Calls a function repeatedly, in a thread and with a database connection of its own."""
 
 import itertools
 import math
@@ -31,11 +28,10 @@ IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 
 
 class Loop:
-    """Calls `work` every `seconds`, and at once when `wake` is set or `work` has returned True.
+    """Calls `work` every `seconds`, at `due_at`, and at once when `wake` is set or `work` has returned True.
 
-    With `runs_at_stop`, the loop does one last batch when it stops, of `last_work` if given. With `paces_itself`,
-    `work` pauses between its batches, so a run has no limit on their number. `due_at` returns the monotonic time at
-    which work is known to become due, and the loop runs then if that is sooner.
+    With `runs_at_stop`, it calls `last_work` or `work` once more when it stops. With `paces_itself`, a run has no limit
+    on its batches.
     """
 
     def __init__(
@@ -60,7 +56,7 @@ class Loop:
         self._last_work = (last_work or work) if runs_at_stop else None
         self._wake = wake or threading.Event()
         self._idle_until = 0.0
-        self._has_skipped = False  # whether the latest run was skipped, because the loop is idle
+        self._has_skipped = False
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
         telemetry.LOOP_ERRORS.labels(loop=name)  # exports the series before its first failure

@@ -15,15 +15,11 @@ from tasks_app.runtime.first_start import count_missing_migrations, first_start
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
 _checks: dict[str, Check] = {}
-# Each is set once its check has passed. They are only flags, and nothing waits for them.
 _server_checked, _migrated = threading.Event(), threading.Event()
 
 
 class DatabaseHeld(OperationalError):
-    """This process must not use the database, for example because it is a copy or its recovery is unfinished.
-
-    `domain/upkeep/copies.py` raises it. Callers treat it as an outage, and `/readyz` shows the message.
-    """
+    """This process must not use the database, as when it is a copy. It counts as an outage, with a public message."""
 
 
 def register(name: str, check: Check) -> None:
@@ -31,7 +27,6 @@ def register(name: str, check: Check) -> None:
 
 
 def findings() -> dict[str, str | None]:
-    """Each check's result by name, in the order of registration. A database outage is reported, and not raised."""
     return {name: _run(check) for name, check in _checks.items()}
 
 
@@ -59,7 +54,7 @@ def _database() -> str | None:
 
 
 def _server() -> str | None:
-    """Checks the database's version and settings, since Orbit may start before it. The details are not public."""
+    """Orbit may start before its database. The details are not public."""
     if not _server_checked.is_set():
         try:
             require_supported_database(connections[DATABASE])
@@ -70,7 +65,7 @@ def _server() -> str | None:
 
 
 def _migrations() -> str | None:
-    """Checks that all migrations are applied, until it passes. They are not reverted under a running server."""
+    """Migrations are not reverted under a running server, so one success is enough."""
     if not _migrated.is_set():
         missing = count_missing_migrations()
         if missing:

@@ -25,16 +25,16 @@ from tasks_app.shares import may_take
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
-THROTTLED_THREADS = 2  # the most threads that one caller's requests get while it is throttled in an overload
+THROTTLED_THREADS = 2
 
 
 class PoolSaturated(Exception):
-    """The pool's queue or the key's share of it is full, or the pool is closed. The job did not run; retry later."""
+    """The job did not run, and can be retried later."""
 
 
 @dataclass(frozen=True, slots=True)
 class PoolStats:
-    """What one pool is doing. `saturation`: 0 idle, 1 every thread busy, 2 the queue full too."""
+    """`saturation` is 0 when idle, 1 when every thread is busy, and 2 when the queue is full too."""
 
     name: str
     threads: int
@@ -71,11 +71,9 @@ type _Inbox = SimpleQueue[tuple[_Job, _KeyQueue] | None]
 
 
 class BoundedPool:
-    """A pool of `threads` threads, for which at most `waiting_max` jobs wait.
+    """No key gets more than its share of the threads or the queue. A job without a key is the server's own work.
 
-    A job's key is the application that it is done for. No key gets more than its share (`tasks_app.shares`) of the
-    threads or the queue, so neither hanging jobs nor a flood of one key block the others. A job without a key is the
-    server's own work. With `billed_as`, each job's processor time is recorded in `load`, for the throttle.
+    With `billed_as`, each job's processor time is recorded in `load`, for the throttle.
     """
 
     def __init__(
@@ -97,7 +95,6 @@ class BoundedPool:
         self._closed = False
 
     def submit(self, work: Callable[[], T], *, key: Hashable = None) -> Future[T]:
-        """Queues `work`, or raises PoolSaturated. Cancelling the future removes a waiting job from the queue."""
         job = _Job(work, Future())
         with self._lock:
             queue = self._queues.get(key) or _KeyQueue(key)
@@ -114,11 +111,10 @@ class BoundedPool:
         return job.future
 
     async def run(self, work: Callable[[], T], *, key: Hashable = None) -> T:
-        """Awaits `submit`. Cancelling does not interrupt a running job, but drops its result."""
+        """Cancelling does not interrupt a running job, but drops its result."""
         return await asyncio.wrap_future(self.submit(work, key=key))
 
     def is_idle_for(self, key: Hashable = None) -> bool:
-        """Whether a thread would take a job of that key at once."""
         with self._lock:
             queue = self._queues.get(key) or _KeyQueue(key)
             return queue.may_take_one(queue.running, self.threads - self._running)
@@ -150,7 +146,6 @@ class BoundedPool:
             job, queue = assignment
             began = time.thread_time()
             if job.future.set_running_or_notify_cancel():
-                # Count the job's database connection against its key's share of the connection pool.
                 borrow_for(self.name if queue.key is None else queue.key)
                 _perform(job)
             del assignment, job  # a thread that waits must not keep the last result alive
@@ -174,7 +169,7 @@ class BoundedPool:
         while (queue := self._next_queue()) is not None:
             if not self._free and not self._add_thread():
                 return
-            self._queues[queue.key] = self._queues.pop(queue.key)  # Move the key to the end of the order.
+            self._queues[queue.key] = self._queues.pop(queue.key)
             job = queue.waiting.popleft()
             self._waiting -= 1
             self._running += 1
@@ -183,7 +178,7 @@ class BoundedPool:
             self._free.pop().put((job, queue))
 
     def _add_thread(self) -> bool:
-        """Starts a thread. Returns False if the system refuses one; jobs then wait for the existing threads."""
+        """Returns False if the system refuses a thread."""
         inbox: _Inbox = SimpleQueue()
         name = f"{self.name}-{len(self._workers)}"
         worker = threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True)
@@ -197,7 +192,6 @@ class BoundedPool:
         return True
 
     def _next_queue(self) -> _KeyQueue | None:
-        """Returns the waiting queue with the fewest running jobs. A tie goes to the one served longest ago."""
         free = self.threads - self._running
         best: _KeyQueue | None = None
         if not free:

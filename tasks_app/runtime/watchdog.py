@@ -44,7 +44,6 @@ def start() -> None:
 
 @contextmanager
 def watched() -> Iterator[None]:
-    """Marks one batch of a background thread's work."""
     batch = _Batch(threading.current_thread())
     _batches.add(batch)
     try:
@@ -54,7 +53,6 @@ def watched() -> Iterator[None]:
 
 
 def exit_if_failed(task: asyncio.Task[None]) -> None:
-    """Ends the process if `task` has raised. Use it as the done callback of a task that runs until it is canceled."""
     if not task.cancelled() and (error := task.exception()) is not None:
         _exit(f"the task {task.get_name()} died", error)
 

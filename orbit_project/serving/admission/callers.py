@@ -1,10 +1,8 @@
 """Finds out who has sent a request, before the request takes a thread.
 
-Checking a token needs the database, and so a thread. The results are therefore cached. An unknown token is looked up
-once, however many requests carry it, and the lookup uses the share of the client's address. So invalid tokens use no
-application's share, and an application's first request does not wait behind another application's flood.
-
-A token in use is looked up again periodically in the background, so a revoked token is soon treated as anonymous.
+An unknown token is looked up once, in the share of the client's address. So invalid tokens use no application's share,
+and an application's first request does not wait behind another's flood. A cached token is looked up again periodically,
+so that a revoked one is soon treated as anonymous.
 """
 
 import asyncio
@@ -22,23 +20,16 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 
 class Callers:
-    """A cache of the owner of each token. Use it only from the event loop.
-
-    `owner_of(token)` runs in a thread of `pool`, and returns None for an invalid token.
-    """
+    """Use it only from the event loop. `owner_of` runs in `pool`, and returns None for an invalid token."""
 
     def __init__(self, pool: BoundedPool, owner_of: Callable[[str], TokenOwner | None]) -> None:
         self._pool = pool
         self._owner_of = owner_of
-        # Maps a token's digest to its owner and refresh time, least recently used first.
         self._cache: OrderedDict[bytes, tuple[TokenOwner, float]] = OrderedDict()
         self._pending_lookups: dict[bytes, list[Callable[[TokenOwner | None], None]]] = {}
 
     def identify(self, head: Head, callback: Callable[[TokenOwner | None], None]) -> None:
-        """Calls `callback` with the token's owner or None, immediately or after a thread has looked up the token.
-
-        Raises PoolSaturated if the address has too many lookups waiting.
-        """
+        """Calls back now or after a lookup. Raises PoolSaturated if the address has too many lookups waiting."""
         address = head.caller.address
         scheme, _, token = (head.header("authorization") or "").partition(" ")
         if scheme.lower() != "bearer" or not token:
@@ -49,9 +40,7 @@ class Callers:
             self._cache.move_to_end(digest)
             owner, stale_at = self._cache[digest]
             if stale_at <= time.monotonic() and digest not in self._pending_lookups:
-                # With `key=None`, the lookup counts against no caller's share. Otherwise the holder of a stolen token
-                # could block the refresh by keeping the share of its address full. If the pool is full, the next
-                # request tries again.
+                # The lookup counts against no share, or the holder of a stolen token could block it by filling its own.
                 with contextlib.suppress(PoolSaturated):
                     self._look_up(token, digest, key=None)
             callback(owner)
@@ -66,7 +55,6 @@ class Callers:
         future.add_done_callback(partial(self._on_lookup_done, digest))
 
     def _on_lookup_done(self, digest: bytes, future: asyncio.Future[TokenOwner | None]) -> None:
-        # If the lookup has failed, the owner that was cached before stays in use.
         owner, _ = self._cache.pop(digest, (None, 0))
         if (error := future.exception()) is None:
             owner = future.result()

@@ -1,25 +1,14 @@
-"""Throttles the callers that overload a node, so that other callers still get prompt responses.
+"""Throttles the callers that overload a node (docs/internals/decisions/server.md). It runs on the event loop.
 
-Fair thread pools are not enough in one Python process, because a busy caller's running work competes with all other
-work for the GIL. So its work waits here, before it starts.
+Fair thread pools are not enough, because running work competes for the GIL. Every caller may use the same *share* of
+one processor: each job delays its caller's next one by its estimated cost divided by the share. A caller with too many
+waiting jobs is rejected, and under heavy overload it is marked as *flooding*.
 
-`admit` starts or delays each *job*, such as a request or a claim. Every caller may use the same *share*, a fraction of
-one processor. Each job moves the start of its caller's next job later, by its estimated cost divided by the share. For
-example, jobs of 10 ms start 100 ms apart at a share of 0.1. A caller within its share never waits. A caller with too
-many waiting jobs is rejected, and under heavy overload it is marked as *flooding*.
+A *check* measures how late the event loop runs a timer, and `adjust_share` sets the share from that. It is infinite
+while the loop is on time, or while no quiet tenant would benefit from a limit.
 
-`run` sets the share. It makes a *check* every 50 ms, which measures how late the event loop runs a timer:
-
-- The share is infinite while the loop is on time, or while no quiet tenant would benefit from a limit.
-- If the loop is repeatedly late, the share drops to half a processor and then recovers slowly.
-- If the loop is very late, the share is halved repeatedly. Its floor is half a processor divided by the number of
-  tenants, but at least `SHARE_MIN`. If many requests are waiting, the share drops to that floor at once.
-
-Only new work waits. Workers' reports never do, because leases and timeouts keep running. The cost of the reports delays
-the tenant's next claims instead, which have a separate share. Sockets are always read, because behind a proxy the next
-request on a connection may be another tenant's.
-
-All code here runs on the event loop. docs/internals/decisions/server.md gives the reasons.
+Workers' reports never wait, because leases keep running. Their cost delays the tenant's next claims instead. Sockets
+are always read, because behind a proxy the next request on a connection may be another tenant's.
 """
 
 import asyncio
@@ -36,15 +25,13 @@ from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 CHECK_SECONDS: Final = 0.05
-LATE_SECONDS: Final = 0.01  # a check is late if its timer is delayed by more than this
-VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
-# An occasional stall is not an overload. The server is overloaded only if two checks are late, and fewer than this many
-# checks between them were on time.
+LATE_SECONDS: Final = 0.01
+VERY_LATE_SECONDS: Final = 0.04
+# An occasional stall is not an overload. That takes two late checks within this many.
 LATE_WINDOW_CHECKS: Final = 5
 AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
-REST_SECONDS_MAX: Final = 2.5  # between two checks while no work arrives
-# How long an idle account, or the mark of a flooding caller, is kept. It is counted in checks, not seconds, so that a
-# server remembers its callers after a freeze.
+REST_SECONDS_MAX: Final = 2.5
+# Accounts expire by checks, not seconds, so that a server remembers its callers after a freeze.
 RETENTION_CHECKS: Final = 200
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
@@ -71,35 +58,26 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class _Account:
-    """A caller's recent usage and its waiting work.
-
-    `seconds`, `admitted` and `done` decay with each check, so they cover about the last `AVERAGE_SECONDS`. A caller
-    that keeps using exactly its share therefore has `share * AVERAGE_SECONDS` seconds.
-    """
+    """A caller's waiting work, and its usage over about the last `AVERAGE_SECONDS`."""
 
     caller: str
     is_tenant: bool
-    seconds: float = 0.0  # processor time that its jobs have used
+    seconds: float = 0.0
     admitted: float = 0.0
     done: float = 0.0  # jobs that have finished in threads
-    idle_checks: int = 0  # checks since its last job was admitted
-    flooding_checks: int = 0  # it counts as flooding for this many more checks
+    idle_checks: int = 0
+    flooding_checks: int = 0
     next_at: float = -math.inf
-    # For each kind, the waiting jobs in order of arrival, each with its body's size. The kind that is next comes first.
+    # The jobs of each kind, with their bodies' sizes. The kind that is next comes first.
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
-    is_reported: bool = False  # whether its throttling was logged during this overload
+    is_reported: bool = False
 
     def is_within(self, share: float) -> bool:
-        """Whether none of the caller's work is delayed, and its recent usage is below `share` of a processor."""
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float, load: Load) -> None:
-        """Charges one job's estimated cost, by moving `next_at` later.
-
-        The estimate is the average cost of the caller's recent jobs. It is charged in advance, because a flood of jobs
-        could start before the first real cost is known.
-        """
+        """Charges a job's average cost in advance, because a flood could start before the first real cost is known."""
         if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS  # Rejecting its flood takes processor time too, which comes out of its share.
         # The average divides by the smaller count, because either can be too high. `admitted` includes running jobs,
@@ -117,7 +95,7 @@ class _Account:
     def take_next(self) -> Work | None:
         for kind in list(self.waiting):
             queue = self.waiting.pop(kind)
-            self.waiting[kind] = queue  # This moves the kind to the end.
+            self.waiting[kind] = queue
             if queue:
                 work = next(iter(queue))
                 del queue[work]
@@ -129,7 +107,6 @@ class Throttle:
     def __init__(self, load: Load) -> None:
         self.load = load
         self.share = math.inf
-        # A caller has two accounts: `Use.RUNNING_TASKS` for its workers' claims, and `Use.REQUESTS` for all else.
         self._accounts: dict[tuple[Hashable, Use], _Account] = {}
         self._checks_on_time = LATE_WINDOW_CHECKS  # since the last late check; a server starts as calm
         self._work_arrived = asyncio.Event()
@@ -137,10 +114,7 @@ class Throttle:
     def admit(
         self, caller: str, kind: Kind, work: Work, *, is_tenant: bool, body_bytes: int = 0
     ) -> Callable[[], object] | None:
-        """Calls `work` immediately and returns None, or queues it and returns a function that cancels it.
-
-        Raises PoolSaturated if the caller already has too many requests or handshakes waiting.
-        """
+        """Calls `work` now, or queues it and returns a function that cancels it. Raises PoolSaturated."""
         self._work_arrived.set()
         use = Use.RUNNING_TASKS if kind is Kind.CLAIM else Use.REQUESTS
         account = self._accounts.get((caller, use))
@@ -181,7 +155,7 @@ class Throttle:
             work()
 
     async def run(self, api_pool: BoundedPool) -> None:
-        """Measures the event loop's delay periodically. Throttling stops when this is cancelled."""
+        """Throttling stops when this is cancelled."""
         try:
             while True:
                 self._work_arrived.clear()
@@ -196,7 +170,6 @@ class Throttle:
             self._publish()
 
     async def _rest(self) -> None:
-        """Pauses the checks until new work arrives, and then ages the accounts for the checks that were skipped."""
         began = time.monotonic()
         with suppress(TimeoutError):
             async with asyncio.timeout(REST_SECONDS_MAX):
@@ -205,7 +178,7 @@ class Throttle:
         self._update_usage(decay=math.exp(-seconds / AVERAGE_SECONDS), checks=int(seconds / CHECK_SECONDS))
 
     def adjust_share(self, seconds: float, *, queued: int = 0) -> None:
-        """Accounts for the `seconds` since the last check and sets the share. `queued` requests wait for a thread."""
+        """`seconds` have passed since the last check, and `queued` requests wait for a thread."""
         self._update_usage(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
         is_late = seconds > CHECK_SECONDS + LATE_SECONDS
         is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS

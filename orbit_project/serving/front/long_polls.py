@@ -1,19 +1,13 @@
 """Holds long polls in the event loop, where waiting costs no thread.
 
-A view that wants to wait answers at once with what it has and the header `X-Orbit-Wait`, a JSON object:
+A view that wants to wait answers at once with what it has and the header `X-Orbit-Wait`, which no client gets:
 
     {"kind": "task",   "task_id": "…",      "revision": 3,      "wait_ms": 12000}
     {"kind": "events", "namespace_id": "…", "position": 118,    "wait_ms": 12000, "since": 0}
 
-`revision` or `position` is what the view saw, and `since` is the time before which the reader skips events.
-
-The node holds the response until something changes, `wait_ms` have passed since the request arrived, or the node
-drains. `router.py` then runs the request again, with the environ key `orbit.wait`:
-
-    {…what the header said, "final": true | false}
-
-With "final" the view answers without the header. The header never reaches a client. Without a node (plain WSGI) no key
-is set and nothing waits; a view can detect a node by `orbit.long_polls` in the environ.
+`revision` or `position` is what the view saw. After a change, a timeout or a drain, `router.py` runs the request again,
+with that object and `final` in the environ key `orbit.wait`. A final run answers without the header. Under plain WSGI,
+the environ lacks `orbit.long_polls`, and nothing waits.
 """
 
 import asyncio
@@ -41,8 +35,6 @@ Key = tuple[str, str]  # kind and the id it is about
 
 @dataclass(frozen=True)
 class Wait:
-    """What one request waits for: `seen` is the revision or position that its view saw."""
-
     key: Key
     seen: int
     wait_ms: int
@@ -57,10 +49,9 @@ def parse_wait(text: str) -> Wait:
 
 
 class LongPolls:
-    """The long polls waiting on this node, limited per caller. Use it only from the event loop.
+    """Use it only from the event loop. It polls `changed` for the changes of other nodes.
 
-    While any are waiting, `changed(waits)` runs in `pool` every 250 ms to detect changes made on other nodes.
-    On a quiet server, feeds are polled less often. Tasks are not, because a task can change without an event.
+    A quiet server polls feeds less often, but not tasks, because a task can change without an event.
     """
 
     def __init__(
@@ -77,11 +68,7 @@ class LongPolls:
         self._is_draining = False
 
     async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
-        """Holds a request until a change, its timeout or a drain. A change ends the wait no sooner than `seconds_min`.
-
-        Returns False after a change. Returns True after a timeout or a drain: the request's next run is then final.
-        Returns None without waiting if the node is draining, `caller` is at its limit, or the time is already up.
-        """
+        """Returns False after a change, True after a timeout or a drain, and None if it cannot wait at all."""
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
         free_places = server_limits.LONG_POLLS_MAX - self._held.total()
@@ -108,15 +95,11 @@ class LongPolls:
         return self._is_draining
 
     def hint(self, hint: Hint) -> None:
-        """Wakes the requests that wait for a change which this server has committed.
-
-        A change between a view's read and its call of `hold` wakes nobody here. The next poll finds such a change.
-        """
+        """A change between a view's read and its call of `hold` wakes nobody here, but the next poll finds it."""
         if self._waiters and hint.kind in (HintKind.TASK_CHANGED, HintKind.WORK_ADDED):
             self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
     def polled_ids(self, kind: str) -> list[str]:
-        """Returns the IDs that requests are waiting for: of tasks for the kind "task", of namespaces for "events"."""
         return [subject for its_kind, subject in self._waiters if its_kind == kind]
 
     def drain(self) -> None:
@@ -137,10 +120,9 @@ class LongPolls:
             except Exception as failure:  # wakes no request; each still has its own timeout
                 error = failure
             has_failed = error is not None
-            if has_failed != self._is_failing:  # Only the start and the end of an outage are logged.
+            if has_failed != self._is_failing:
                 self._is_failing = has_failed
                 telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (_FAILURE_SLOWDOWN if self._is_failing else 1))
             if self._pace.is_quiet and not self.polled_ids("task"):
-                # This extends the pause above to QUIET_POLL_SECONDS in total.
                 await self._timer.wait(POLL_SECONDS, quiet_seconds=QUIET_POLL_SECONDS - POLL_SECONDS)

@@ -28,7 +28,7 @@ from tasks_app.api.requests.context import CLIENT_GONE, REPEATED_HEADERS
 if TYPE_CHECKING:
     from orbit_project.serving.sockets.http_channel import OrbitRequest
 
-InLoop = Callable[[Callable[[], None]], None]  # runs a function in the event loop's thread
+InLoop = Callable[[Callable[[], None]], None]
 
 
 class ResponseTooLong(Exception):
@@ -37,17 +37,15 @@ class ResponseTooLong(Exception):
 
 
 def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None = None) -> Response:
-    """Returns the application's complete response. `wait` is set when a long poll is rerun (`long_polls.py`)."""
     with _call_application(application, exchange, wait) as (response, chunks):
         response.body, response.file, response.size = _collect(chunks, exchange)
     return response
 
 
 def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop: InLoop) -> Response | None:
-    """Like `run_wsgi`, but starts to send a response of unknown length, such as an export, while it is produced.
+    """Sends a response of unknown length while it is produced, because a proxy would not wait for a long export.
 
-    An export can take minutes, and a proxy would not wait that long for the first byte. For a streamed response, this
-    returns None, and the caller must end the stream.
+    It then returns None, and the caller must end the stream.
     """
     with _call_application(application, exchange, wait=None) as (response, chunks):
         has_length = any(name.lower() == "content-length" for name, _ in response.headers)
@@ -97,10 +95,7 @@ def _stream(response: Response, chunks: Iterable[bytes], exchange: OrbitRequest,
 
 
 def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | None, int]:
-    """Reads the whole body, and returns `(body, None, size)`, or `(b"", file, size)` for a long one.
-
-    The event loop sends it afterwards, so that a slow reader never occupies a thread.
-    """
+    """Returns `(body, None, size)`, or `(b"", file, size)` for a long one, so that a slow reader holds no thread."""
     parts: list[bytes] = []
     size = 0
     file: IO[bytes] | None = None

@@ -1,8 +1,4 @@
-"""Routes a complete HTTP request: answered by the server itself, or by Django in a thread, perhaps after a long poll.
-
-An API request waits for the throttle before it gets a thread, and a request for a page does not. During a drain, the
-API stays open until `close_api`, because running tasks may need it.
-"""
+"""Routes a complete HTTP request. During a drain, the API stays open, because running tasks may need it."""
 
 import asyncio
 import json
@@ -51,7 +47,6 @@ class HttpFront:
 
     def __post_init__(self) -> None:
         self._django = get_wsgi_application()
-        # By key, the semaphore that limits the caller's concurrent reruns of long polls.
         self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._delayed: dict[str, dict[OrbitRequest, Response]] = {}
         self._is_api_open = True
@@ -60,7 +55,6 @@ class HttpFront:
         self._guarded(exchange, exchange.head.caller.address, partial(self._route, exchange))
 
     def _guarded(self, exchange: OrbitRequest, key: str, work: Callable[[], None]) -> None:
-        """Do `work`; if it raises, the client still gets a response and the event loop continues."""
         try:
             work()
         except PoolSaturated:
@@ -125,7 +119,7 @@ class HttpFront:
                 exchange.on_gone(cancel)
 
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
-        """Runs Django in a thread. A disconnect cancels a waiting request, but not a running one."""
+        """A disconnect cancels a waiting request, but not a running one."""
         loop = asyncio.get_running_loop()
 
         def in_loop(work: Callable[[], None]) -> None:
@@ -134,7 +128,7 @@ class HttpFront:
                 loop.call_soon_threadsafe(work)
 
         run_django: Callable[[], Response | None]
-        if pool is self.pages_pool:  # A page can be a long export, which is sent while it is produced.
+        if pool is self.pages_pool:
             run_django = partial(run_or_stream_wsgi, self._django, exchange, in_loop=in_loop)
         else:
             run_django = partial(run_wsgi, self._django, exchange)
@@ -172,7 +166,7 @@ class HttpFront:
                 is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
-                if is_final is None:  # `hold` has refused to wait at all, so the latest response is sent.
+                if is_final is None:
                     break
                 response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
                 header = response.pop_header(long_polling.HEADER)
@@ -186,8 +180,7 @@ class HttpFront:
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()
-        # A change can wake a thousand long polls at once. Only a few of each caller's are rerun at a time, so that they
-        # do not fill its share of the pool's queue and get rejected.
+        # A change can wake a thousand long polls, which would overflow their caller's share of the pool's queue.
         reruns_max = max(1, self.api_pool.threads // 2)
         async with self._reruns.setdefault(key, asyncio.Semaphore(reruns_max)):
             while True:
@@ -212,10 +205,7 @@ class HttpFront:
         self._respond_later(exchange, key, busy)
 
     def _respond_later(self, exchange: OrbitRequest, key: str, response: Response) -> None:
-        """Delays a rejection. The delay grows with the number of the caller's delayed rejections.
-
-        A flooding caller retries as soon as it is rejected, so immediate rejections would monopolise the event loop.
-        """
+        """A flooding caller retries as soon as it is rejected, so immediate rejections would monopolize the loop."""
         if exchange.server.is_draining:
             exchange.respond(response)
             return

@@ -10,7 +10,7 @@ from orbit_project.config.setting_values import Network
 
 UNKNOWN_ADDRESS: Final = "unknown"  # a trusted proxy named a client, but not by an IP address
 _WITH_PORT: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](?::[0-9]{1,5})?|(?P<ipv4>[0-9.]+):[0-9]{1,5}")
-# Matches a path such as `/a/b`. No segment may be empty or begin with a dot, which excludes `//host` and `..`.
+# No segment may be empty or begin with a dot, which excludes `//host` and `..`.
 _PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)+")
 _PREFIX_LENGTH_MAX: Final = 200
 
@@ -20,26 +20,20 @@ Headers = Iterable[tuple[str, str]]
 
 @dataclass(frozen=True)
 class Caller:
-    """The address used for limits, logs and records, and the scheme and path prefix that the client used."""
-
     address: str
     scheme: str
     prefix: str = ""
 
 
 def caller(peer: str, headers: Headers, *, scheme: str, trusted_proxies: Sequence[Network]) -> Caller:
-    """The caller of a request that arrived from `peer` with these header lines (lower-case names).
-
-    `X-Forwarded-For` is read from its right end, where the nearest proxy wrote, and only as long as each writer is
-    trusted. Entries that the client sent are further left and are never used.
-    """
+    """Reads `X-Forwarded-For` from the right while its writers are trusted. Header names must be lower-case."""
     address = _parse(peer)
     if address is None:
         return Caller(peer, scheme)  # a Unix socket
     if not _is_trusted(address, trusted_proxies):
         return Caller(str(address), scheme)
     lines = list(headers)
-    proxy_count = 0  # the trusted proxies that have written an entry
+    proxy_count = 0
     for entry in reversed(_entries(lines, "x-forwarded-for")):
         address = _parse(entry)
         proxy_count += 1
@@ -69,13 +63,13 @@ def _forwarded_prefix(headers: Headers) -> str:
 
 
 def _entries(headers: Headers, name: str) -> list[str]:
-    """The entries of a comma-separated header. Several lines of it form one list (RFC 9110, section 5.3)."""
+    """Several lines of a header form one list (RFC 9110, section 5.3)."""
     parts = (part.strip(" \t") for known, value in headers if known == name for part in value.split(","))
     return [part for part in parts if part]
 
 
 def _parse(entry: str) -> IpAddress | None:
-    """The address in `ip`, `ipv4:port`, `[ipv6]` or `[ipv6]:port`, normalized so that one client has one spelling."""
+    """Normalizes the address, so that one client has one spelling."""
     match = _WITH_PORT.fullmatch(entry)
     try:
         address = ip_address((match["ipv6"] or match["ipv4"]) if match else entry)

@@ -15,7 +15,7 @@ _ABSOLUTE_FORM = re.compile(rb"https?://(?P<authority>[^/?]*)/?(?P<rest>.*)", re
 
 @dataclass(frozen=True)
 class Head:
-    """Request line and headers. Header names are lower-case; values keep their bytes as latin-1."""
+    """Header names are lower-case, and values keep their bytes as latin-1."""
 
     method: str
     path: bytes  # decoded, without the query
@@ -23,7 +23,7 @@ class Head:
     http_version: str
     headers: Sequence[tuple[str, str]]
     caller: Caller
-    server: tuple[str, int]  # the local host and port
+    server: tuple[str, int]
 
     def header(self, name: str) -> str | None:
         return next((value for header_name, value in self.headers if header_name == name), None)
@@ -35,19 +35,16 @@ class Head:
 
 @dataclass
 class Response:
-    """A response. Its body is in memory, or spooled to a rewound file of `size` bytes."""
-
     status: int
     reason: str
     headers: list[tuple[str, str]]
     body: bytes = b""
     file: IO[bytes] | None = None
     size: int = 0
-    close: bool = False  # the connection is not used again
+    close: bool = False
     is_streamed: bool = False  # the file is still being written, so the body is sent in chunks
 
     def pop_header(self, name: str) -> str | None:
-        """Remove a header that is spelled exactly so, and return its value."""
         for index, (header_name, value) in enumerate(self.headers):
             if header_name == name:
                 del self.headers[index]
@@ -55,17 +52,13 @@ class Response:
         return None
 
     def encode_head(self, headers: Iterable[tuple[str, str]]) -> bytes:
-        """The status line and `headers`. No value has a line break: Django refuses them."""
+        """No value has a line break, because Django refuses them."""
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
         return f"HTTP/1.1 {self.status} {self.reason}\r\n{lines}\r\n".encode("latin-1", "replace")
 
 
 def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[Network]) -> Head:
-    """Returns the head of a Twisted request. Raises InvalidArgument if it is malformed.
-
-    `request.uri` must be in *origin form*: only a path and a query. `authority` is the host and port that `origin_form`
-    has removed from it, if any, and replaces the Host header.
-    """
+    """Raises InvalidArgument. `request.uri` and `authority` are the results of `origin_form`."""
     raw_path, _, query = request.uri.partition(b"?")
     if not request.uri.isascii():
         raise InvalidArgument("the path or query contains non-ASCII bytes")
@@ -105,9 +98,6 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
 
 
 def origin_form(target: bytes) -> tuple[bytes, bytes | None]:
-    """Splits a request target into its origin form (path and query) and its authority.
-
-    Proxies send `GET http://host/path`, which every server must accept. The target's host then takes precedence.
-    """
+    """Splits off the authority of `GET http://host/path`, which proxies send. It replaces the Host header."""
     match = _ABSOLUTE_FORM.fullmatch(target)
     return (target, None) if match is None else (b"/" + match["rest"], match["authority"])

@@ -10,16 +10,12 @@ from orbit_project.serving.http.messages import Response
 from tasks_app import errors
 from tasks_app.errors import InvalidArgument, OrbitError
 
-# The WebSocket close codes for which a refused handshake gets an HTTP status other than 403.
 _CLOSE_INVALID, _CLOSE_UNAUTHENTICATED, _CLOSE_NOT_FOUND = 4400, 4401, 4404
 _CLOSE_FULL, _CLOSE_RESTARTING, _CLOSE_TRY_LATER = 4429, 1012, 1013
 
 
 class Refusal(Response):
-    """A response whose body is `error` in the envelope. With `close`, the connection closes after it.
-
-    In an error's details, the field `""` stands for the request as a whole.
-    """
+    """In an error's details, the field `""` stands for the request as a whole."""
 
     def __init__(
         self, status: int, error: OrbitError, *, headers: Iterable[tuple[str, str]] = (), close: bool = True
@@ -77,7 +73,6 @@ def upgrade_required() -> Refusal:
 
 
 def of_handshake(close_code: int | None, reason: str | None) -> Refusal:
-    """Returns the HTTP response for a WebSocket that its application closed before accepting it."""
     if close_code == _CLOSE_INVALID:
         return bad_request(reason or "the handshake is not valid")
     if close_code == _CLOSE_UNAUTHENTICATED:

@@ -17,13 +17,12 @@ _READ_BYTES = 1024 * _REPORT.size
 @dataclass
 class Receiver:
     channel: socket.socket
-    _unreported: int = 0  # connections taken since the last report
+    _unreported: int = 0
 
     def take(self, held: int) -> socket.socket | None:
-        """Returns the next connection, or None if no descriptor came. Raises EOFError if the supervisor has exited.
+        """Raises EOFError if the supervisor has exited.
 
-        The new connection is reported at once, before anything is read from it. If this process exited after a read
-        but before the report, the supervisor would hand a partly read request to another process.
+        A connection is reported before it is read, or an exit could hand a partly read request to another process.
         """
         try:
             data, descriptors, _, _ = socket.recv_fds(self.channel, len(_CONNECTION), 1)
@@ -38,7 +37,7 @@ class Receiver:
         return socket.socket(fileno=descriptors[0]) if descriptors else None
 
     def report(self, held: int) -> None:
-        """Sends a report, unless the supervisor is not reading. `take` detects a supervisor that has exited."""
+        """A failure is ignored, because `take` detects a supervisor that has exited."""
         try:
             self.channel.send(_REPORT.pack(held, self._unreported))
         except OSError:
@@ -49,7 +48,7 @@ class Receiver:
 @dataclass(eq=False)
 class Sender:
     channel: socket.socket
-    held: int = 0  # connections, as last reported
+    held: int = 0
     is_ready: bool = False
     checks_since_report: int = 0
     # The supervisor's copies of the connections that it has sent, until the process reports that it has taken them.
@@ -60,7 +59,7 @@ class Sender:
         return self.held + len(self.untaken)
 
     def hand_over(self, connection: socket.socket) -> bool:
-        """Sends a connection. Returns False if the process has exited or has stopped reading."""
+        """Returns False if the process has exited or has stopped reading."""
         try:
             socket.send_fds(self.channel, [_CONNECTION], [connection.fileno()])
         except OSError:
@@ -69,7 +68,6 @@ class Sender:
         return True
 
     def read_reports(self) -> bool:
-        """Reads the process's reports. Returns False if it has exited."""
         try:
             data = self.channel.recv(_READ_BYTES)
         except BlockingIOError:
@@ -85,7 +83,6 @@ class Sender:
         return bool(data)
 
     def close(self) -> list[socket.socket]:
-        """Closes the channel after the process has exited, and returns the connections that it did not take."""
         # One read gets all remaining reports, because the channel cannot buffer more than `_READ_BYTES` of them.
         self.read_reports()
         self.channel.close()

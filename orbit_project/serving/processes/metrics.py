@@ -1,8 +1,4 @@
-"""Provides the `process_…` metrics (CPU seconds, memory and open files) for a node with several processes.
-
-`/metrics` combines the files in which each process stores its counters and gauges. prometheus_client computes its own
-`process_…` metrics on demand, so they never reach those files. This module copies them into metrics of the same names.
-"""
+"""Copies the `process_…` metrics into the shared files, because prometheus_client only computes them on demand."""
 
 from typing import Final
 
@@ -23,8 +19,7 @@ def storing(load: Load = UNLOADED) -> Loop:
         nonlocal cpu_seconds
         for family in read():
             metric, value = metrics[family.name], family.samples[0].value
-            # The only counter is the CPU time. A restarted process takes over its predecessor's file, so the counter
-            # may not begin at zero. Adding only the growth since the last run keeps the earlier total.
+            # A restarted process takes over its predecessor's file, so only the growth of its CPU time is added.
             if isinstance(metric, Counter):
                 metric.inc(value - cpu_seconds)
                 cpu_seconds = value
@@ -36,11 +31,7 @@ def storing(load: Load = UNLOADED) -> Loop:
 
 
 def _shared(family: Metric) -> Counter | Gauge:
-    """Creates the metric that all processes share for `family`.
-
-    It is not registered, because the library's collector already has this name in the default registry. A metric writes
-    to the shared directory whether it is registered or not.
-    """
+    """The metric is not registered, because the library's collector has its name. It still writes its file."""
     if family.type == "counter":
         return Counter(family.name, family.documentation, registry=None)
     mode: Final = "livemin" if family.name == "process_start_time_seconds" else "livesum"

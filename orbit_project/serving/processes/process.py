@@ -1,8 +1,6 @@
-"""One process of `orbit_serve --processes N`.
+"""One process of `orbit_serve --processes N`, which `supervisor.py` starts with its NUMBER and arguments.
 
-`supervisor.py` starts it as `python -m orbit_project.serving.processes.process NUMBER ARGUMENT…` and sets the shared
-metrics directory. The files there are named by NUMBER rather than by process id, so that a replacement process
-continues the counters of its predecessor.
+Its metrics files are named by NUMBER, so that a replacement continues the counters of its predecessor.
 """
 
 import sys

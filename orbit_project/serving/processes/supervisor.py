@@ -1,8 +1,6 @@
-"""Runs the processes of `orbit_serve --processes N` behind one port.
+"""Runs the processes of `orbit_serve --processes N` behind one port, and restarts those that exit or hang.
 
-The supervisor accepts each connection and passes it to the process with the fewest connections. Each process acts as a
-complete node. A process that exits is restarted, and one that hangs is killed and restarted; meanwhile the others take
-new connections. SIGTERM is forwarded and each process drains itself. The processes also drain if the supervisor dies.
+Each is a complete node, and drains itself after SIGTERM or the supervisor's death.
 """
 
 import asyncio
@@ -32,18 +30,14 @@ RESTART_SECONDS_MAX = 30.0
 
 
 class Supervisor:
-    """Starts and restarts the server's processes, and distributes connections among them.
-
-    `listener` is a bound socket, which starts listening when the first process is ready. Each process runs
-    `orbit_serve` with `arguments`. It is killed if it is still running `stop_seconds` after SIGTERM.
-    """
+    """`listener` is a bound socket, which starts listening when the first process is ready."""
 
     def __init__(self, listener: socket.socket, *, arguments: Sequence[str], stop_seconds: float) -> None:
         self._listener = listener
         self._arguments = arguments
         self._stop_seconds = stop_seconds
         self._children: dict[Sender, Process] = {}
-        self._waiting: list[socket.socket] = []  # connections waiting for the next process that is ready
+        self._waiting: list[socket.socket] = []
         self._has_failed = self._is_accepting = False
         self._stopping = asyncio.Event()
 
@@ -120,7 +114,6 @@ class Supervisor:
         return Sender(ours), process
 
     def _reported(self, sender: Sender) -> None:
-        """Reads a process's reports. A report also resumes accepting, because that process can take connections."""
         if not sender.read_reports():
             asyncio.get_running_loop().remove_reader(sender.channel)
         elif not self._is_accepting:
@@ -151,7 +144,7 @@ class Supervisor:
     # -- Connections
 
     def _accept_again(self) -> None:
-        self._listener.listen(LISTEN_BACKLOG)  # changes nothing if it listens already
+        self._listener.listen(LISTEN_BACKLOG)
         self._is_accepting = True
         asyncio.get_running_loop().add_reader(self._listener, self._accept)
         waiting, self._waiting = self._waiting, []
@@ -159,14 +152,13 @@ class Supervisor:
             self._dispatch(connection)
 
     def _accept(self) -> None:
-        """Accepts connections. While no process can take them, they stay in the listen backlog until one reports."""
+        """While no process can take connections, they stay in the listen backlog until one reports."""
         may_continue = self._accept_batch()
         if not may_continue:
             self._is_accepting = False
             asyncio.get_running_loop().remove_reader(self._listener)
 
     def _accept_batch(self) -> bool:
-        """Accepts up to `ACCEPTS_AT_ONCE` connections. Returns False if accepting fails or no process can take one."""
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 if self._waiting or not any(sender.is_ready for sender in self._children):

@@ -33,7 +33,7 @@ from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, Orbi
 from tasks_app import limits
 
 APPLICATION_CLOSE_SECONDS = 10  # how long an application may keep running after its connection has closed
-CLOSE_RESTART = 1012  # the WebSocket close code "Service Restart"
+CLOSE_RESTART = 1012
 DAPHNE_HEADER = b"daphne-root-path"  # Daphne would take the path prefix from it.
 
 AsgiApplication = Callable[[dict[str, Any], Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]], Any]
@@ -52,9 +52,8 @@ class OrbitPort(tcp.Port):
     def _accept_only_with_spare(self) -> None:
         """Accepts connections only while Twisted has its spare file descriptor, and otherwise tries to replace it.
 
-        Twisted keeps one descriptor in reserve. When the process has no others left, Twisted closes the spare, so that
-        it can accept the waiting clients and turn them away. But another thread may take the freed descriptor. Twisted
-        would then never get a spare again, and would call `accept` in a busy loop during every shortage.
+        In a shortage, Twisted closes the spare to turn clients away. If another thread takes the freed descriptor,
+        Twisted never gets a spare again, and calls `accept` in a busy loop.
         """
         if tcp._reservedFD.available():
             self.startReading()
@@ -86,10 +85,7 @@ class OrbitFactory(http.HTTPFactory):
 
 
 class OrbitServer(Server):
-    """HTTP and WebSockets on one event loop. Everything here runs in the thread that calls `serve`.
-
-    `front` gets every complete HTTP request. `message_bytes_max` limits WebSocket messages by path (default: 1 MiB).
-    """
+    """Everything here runs in the thread that calls `serve`. `front` gets every complete HTTP request."""
 
     def __init__(
         self,
@@ -112,7 +108,6 @@ class OrbitServer(Server):
         self.uploads_bytes = 0  # of all request bodies in memory
         self.each_tick: list[Callable[[], None]] = []
         self._message_bytes_max = message_bytes_max
-        # Storage nodes need file descriptors too. If there are too few for all, the limit is below `CONNECTIONS_MAX`.
         self._connections_max = connections_allowed(server_limits.CONNECTIONS_MAX, others=NODE_CONNECTIONS_MAX)
         self._applications: dict[OrbitWebSocket, asyncio.Task[None]] = {}
         self._port: Any = None
@@ -128,7 +123,6 @@ class OrbitServer(Server):
     # -- Start and stop
 
     def listen(self, listener: socket.socket) -> None:
-        """Accept connections on a bound socket, which is taken over."""
         # The reactor duplicates the descriptor, so this one is closed. The duplicate shares the non-blocking flag.
         with listener:
             listener.setblocking(False)
@@ -157,7 +151,6 @@ class OrbitServer(Server):
         receiver.report(self.connection_count)
 
     def serve(self, main: Awaitable[None]) -> None:
-        """Run the event loop until `main` is done; what it raised is raised here."""
         asyncio.set_event_loop(LOOP)
         globalLogBeginner.beginLoggingTo([_log_twisted_failure], redirectStandardIO=False, discardBuffer=True)
         running = LOOP.create_task(self._run(main))
@@ -198,7 +191,6 @@ class OrbitServer(Server):
                     telemetry.role_failed("tick", error)
 
     def has_room(self) -> bool:
-        """Whether there is room for another connection. Closes the longest idle one if necessary."""
         if self.connection_count < self._connections_max:
             return True
         idle = [channel for channel in self.channels if not channel.is_processing]
@@ -209,14 +201,12 @@ class OrbitServer(Server):
     # -- WebSockets
 
     def upgrade(self, request: OrbitRequest) -> None:
-        """Hand the connection of `request` over to a WebSocket protocol, which reads the handshake again."""
         channel: OrbitChannel = request.channel
         protocol = self._ws_factory.buildProtocol(channel.getPeer())
         protocol.server, protocol.caller = self, request.head.caller
         protocol._raw_query_string = request.head.query.encode("ascii")
         handshake = _handshake_bytes(request)
 
-        # The request ends here, without an HTTP response.
         request.release_upload()
         self.exchanges.discard(request)
 
@@ -233,7 +223,7 @@ class OrbitServer(Server):
         """Daphne calls this at the start of a handshake. It does nothing, because `upgrade` tracks the connection."""
 
     def protocol_disconnected(self, protocol: OrbitWebSocket) -> None:
-        """Gives the application a short time to exit. The WebSocket calls this when it closes or is refused."""
+        """Gives the application a short time to exit."""
         task = self._applications.get(protocol)
         if task is not None and not task.done():
             LOOP.call_later(APPLICATION_CLOSE_SECONDS, task.cancel)
@@ -261,7 +251,6 @@ class OrbitServer(Server):
 
 
 def _handshake_bytes(request: OrbitRequest) -> bytes:
-    """Rebuilds the bytes of a request that the channel has consumed, for the WebSocket protocol to parse."""
     lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
     for name, values in request.requestHeaders.getAllRawHeaders():
         if name.lower() != DAPHNE_HEADER:

@@ -23,14 +23,13 @@ class PromptConnection(tcp.Server):
     """
 
     _flush_is_due = False
-    _is_watched = False  # The reactor waits for the socket to become writable.
+    _is_watched = False
 
     def __init__(self, sock: Any, protocol: Any, client: Any, *more: Any) -> None:
         super().__init__(sock, protocol, client, *more)
         self.set_caller(client[0])
 
     def set_caller(self, caller: str) -> None:
-        """Assigns this socket to `caller`, because `SOCKETS` reads callers in turn."""
         if self.connected:
             SOCKETS.callers[self.fileno()] = caller
 
@@ -49,7 +48,6 @@ class PromptConnection(tcp.Server):
             super().stopWriting()
 
     def flush(self) -> None:
-        """Sends the buffered data now. The reactor handles data that does not fit, and closing."""
         if not self._flush_is_due:
             return
         self._flush_is_due = False

@@ -1,9 +1,7 @@
 """Shares the event loop fairly: when many sockets are ready at once, their callers take turns.
 
-One thread reads from all connections. Thousands of one caller's sockets can be ready at once, for example after another
-node fails. Without turns, every other caller would wait seconds for all of them to be read.
-
-An iteration of the event loop is *contended* if more sockets are ready than it may read.
+Thousands of one caller's sockets can be ready at once, as after another node fails, and others would wait seconds for
+them. An iteration is *contended* if more sockets are ready than it may read.
 """
 
 import selectors
@@ -23,9 +21,9 @@ class FairSelector(selectors.DefaultSelector):
         super().__init__()
         self.load = UNLOADED  # the node sets its own: the event loop exists before the node does
         self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, is its own caller
-        self._iteration = 0  # counts the contended iterations
+        self._iteration = 0
         self._served_in: dict[int, int] = {}  # descriptor -> the last contended iteration that selected it
-        self._waiting: list[str | int] = []  # callers that had sockets ready in that iteration, the next one first
+        self._waiting: list[str | int] = []
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)

@@ -1,20 +1,13 @@
-"""Computes how many connections a process can hold within its file descriptor limit.
-
-A process with no free descriptors cannot connect to its database, so some are reserved. If the limit is lower than the
-listeners need in total, each listener gets a proportional share.
-"""
+"""Shares a process's file descriptors among its listeners, and reserves some for its database connections."""
 
 import resource
 
 DESCRIPTORS_RESERVED = 256  # for databases, logs, listening sockets: never given to connections
-SHARE_MIN = 16  # A listening socket gets at least this many connections.
+SHARE_MIN = 16
 
 
 def connections_allowed(wanted: int, *, others: int = 0) -> int:
-    """Returns `wanted`, or this listener's share if that is less. `others` is what the other listeners need.
-
-    First raises the process's soft limit, up to the hard limit.
-    """
+    """Raises the soft limit, and returns this listener's share. `others` is what the other listeners need."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = wanted + others + DESCRIPTORS_RESERVED
     if soft != resource.RLIM_INFINITY and soft < needed:

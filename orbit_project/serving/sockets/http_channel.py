@@ -1,11 +1,7 @@
 """HTTP/1.1 connections: Twisted's channel and request, with limits that apply before authentication.
 
-Daphne buffers the whole body before the application runs, and waits for slow clients indefinitely. This module limits
-the size of a body as it streams in, the total time for headers and body, the time that a response may stay unread, and
-the memory used by all bodies together.
-
-A large response body is *spooled*, which means that it is sent from a temporary file. If the response is *streamed*, a
-thread is still appending to that file.
+Daphne would buffer any body, and wait for slow clients indefinitely. A large response is *spooled*: sent from a
+temporary file. If it is *streamed*, a thread is still appending to that file.
 """
 
 import re
@@ -43,7 +39,7 @@ def _body_bytes_max(path: bytes) -> int:
 
 
 class OrbitRequest(http.Request):
-    """One request and its response. It belongs to the event loop's thread; any thread may read `gone`."""
+    """It belongs to the event loop's thread, but any thread may read `gone`."""
 
     head: Head
     body: bytes
@@ -53,11 +49,11 @@ class OrbitRequest(http.Request):
         super().__init__(channel, *args)
         self.server: OrbitServer = channel.factory.server
         self.gone = False
-        self._owner: TokenOwner | None = None  # for the log
+        self._owner: TokenOwner | None = None
         self._started_at = time.monotonic()
         self._body_bytes = 0  # taken from the server's budget for uploads
         self._gone_callbacks: list[Callable[[], object]] = []
-        self._response_headers: dict[str, str] = {}  # for the ids in the log
+        self._response_headers: dict[str, str] = {}
         self._file: IO[bytes] | None = None
         self._is_file_growing = False
 
@@ -67,7 +63,6 @@ class OrbitRequest(http.Request):
         """Does nothing, because Django parses the cookies."""
 
     def gotLength(self, length: int | None) -> None:
-        """Refuses a declared length over the path's limit. Twisted calls this after the headers."""
         target, _ = origin_form(self.channel._path)
         path = unquote_to_bytes(target.split(b"?", 1)[0])
         self._body_bytes_max = _body_bytes_max(path)
@@ -115,21 +110,18 @@ class OrbitRequest(http.Request):
     # -- The exchange
 
     def identify(self, owner: TokenOwner | None) -> str:
-        """Records whose token the request has. Returns the caller's key: its application's ID, or else its address."""
         self._owner = owner
         return self.head.caller.address if owner is None else owner.application_id
 
     def set_caller(self, caller: str) -> None:
-        """Records whose connection this is, so that a busy event loop can take turns among callers when it reads."""
         if self.channel.transport is not None:
             self.channel.transport.set_caller(caller)
 
     def on_gone(self, callback: Callable[[], object]) -> None:
-        """Call back once if the client disconnects before the response is complete."""
         self._gone_callbacks.append(callback)
 
     def fail(self, error: BaseException) -> None:
-        """Log an unexpected error and answer 500, or abort a streamed response so that it does not look complete."""
+        """A streamed response is aborted, so that it does not look complete."""
         internal = Refusal(500, Internal(), close=False)
         telemetry.front_failed(error, request_id=self._response_headers.get("X-Request-Id", internal.request_id))
         if self._is_file_growing and not self.gone:
@@ -228,28 +220,23 @@ class OrbitRequest(http.Request):
 
 
 class OrbitChannel(http.HTTPChannel):
-    """One HTTP connection. It has one deadline at a time, which the server checks on each tick.
-
-    The deadline is for the headers, for the body, for the next request, or for closing after a refusal. There is none
-    while a complete request is being answered.
-    """
+    """One HTTP connection. It has one deadline at a time, and none while a complete request is being answered."""
 
     requestFactory = OrbitRequest
     transport: Any  # None after a WebSocket upgrade
 
     def __init__(self) -> None:
         super().__init__()
-        self.is_refused = False  # The connection is closing, and further input is discarded.
-        self.is_write_paused = False  # The client is not reading, so the transport's buffer is full.
-        self.is_processing = False  # A complete request awaits the end of its response.
-        # `waiting_since` is when the connection last became idle. A server that is full closes the longest idle one.
-        # `_request_at` is when the current request began.
+        self.is_refused = False
+        self.is_write_paused = False
+        self.is_processing = False
+        # A server that is full closes the connection with the earliest `waiting_since`.
         self.waiting_since = self._request_at = time.monotonic()
-        self._head_begun = False  # Some bytes of the current request have arrived.
+        self._head_begun = False
         self._seconds_allowed = server_limits.HEAD_SECONDS  # the limit that a 408 response reports
         self._deadline: float | None = self._request_at + server_limits.HEAD_SECONDS
-        self._paused_at = 0.0  # when the client stopped reading
-        self._lingered_bytes = 0  # discarded since the refusal
+        self._paused_at = 0.0
+        self._lingered_bytes = 0
 
     # -- Connection lifecycle
 
@@ -266,7 +253,6 @@ class OrbitChannel(http.HTTPChannel):
         super().connectionLost(reason)
 
     def detach_transport(self) -> Any:
-        """Detaches and returns the transport. This channel's limits no longer apply to it."""
         self.factory.server.channels.discard(self)
         transport, self.transport = self.transport, None
         # The channel is still registered as the transport's producer, and a new producer is ignored until it is
@@ -327,10 +313,10 @@ class OrbitChannel(http.HTTPChannel):
     # -- Refusing
 
     def refuse(self, refusal: Refusal) -> None:
-        """Responds before the request is complete, stops processing it, and closes the connection.
+        """Responds before the request is complete.
 
-        Only the write side is closed at first, and incoming data is discarded for a short time. After a full close the
-        kernel would answer the rest of the body with a reset, and the client could lose the response.
+        Only the write side is closed at first. Otherwise the kernel would answer the rest of the body with a reset, and
+        the client could lose the response.
         """
         if self.is_refused or self.transport is None:
             return
@@ -384,7 +370,7 @@ class OrbitChannel(http.HTTPChannel):
     def resumeProducing(self) -> None:
         self.is_write_paused = False
         super().resumeProducing()
-        if self.requests:  # The first is the one that is being answered.
+        if self.requests:
             self.requests[0].send_more()
 
 

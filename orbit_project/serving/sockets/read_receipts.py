@@ -18,12 +18,11 @@ class ReadReceipts:
     def __init__(self, send_ping: Callable[[bytes], None]) -> None:
         self.sent_bytes = 0  # The connection adds each write to this.
         self._send_ping = send_ping
-        self._pinged_bytes = 0  # `sent_bytes` at the latest ping
+        self._pinged_bytes = 0
         self._read_bytes = 0  # `sent_bytes` at the latest ping that the peer has answered
         self._has_pong = False
-        self._is_counting = True  # False for a peer that is gone, or that does not answer pings.
+        self._is_counting = True
         self._changed = asyncio.Event()
-        # When `wait_for_reader` began to wait. It returns to None whenever the peer has read something.
         self._waiting_since: float | None = None
 
     def is_stalled(self, now: float) -> bool:
@@ -52,14 +51,14 @@ class ReadReceipts:
         self._send_ping(b"%d" % self.sent_bytes)
 
     def on_pong(self, payload: bytes) -> None:
-        """Records a pong. A peer may also send pongs of its own, with any payload."""
+        """A peer may also send pongs of its own, with any payload."""
         if payload.isdigit() and self._read_bytes < int(payload) <= self._pinged_bytes:
             self._read_bytes = int(payload)
             self._has_pong = self._is_counting = True
             self._wake()
 
     def stop(self) -> None:
-        """Ends all waits. `wait_for_reader` then returns at once, until a pong shows that the peer does answer."""
+        """Ends all waits, until a pong shows that the peer does answer."""
         self._is_counting = False
         self._wake()
 

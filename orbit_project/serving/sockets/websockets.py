@@ -1,9 +1,4 @@
-"""Adds limits, timeouts and flow control to Daphne's WebSocket protocol, so that no peer can exhaust the server.
-
-Reading pauses while the application's `Inbox` is full, and `send` waits while the client does not read. A connection
-with too much unsent data is aborted. The application refuses a handshake with a close code, which becomes an HTTP
-status and the API's usual JSON error.
-"""
+"""Adds limits, timeouts and flow control to Daphne's WebSocket protocol, so that no peer can exhaust the server."""
 
 import asyncio
 import time
@@ -57,10 +52,9 @@ def _length_of(message: dict[str, Any]) -> int:
 
 
 class OrbitWebSocket(WebSocketProtocol):
-    """One WebSocket connection, from the handshake on. `OrbitServer.upgrade` sets its `server` and `caller`.
+    """`OrbitServer.upgrade` sets its `server` and `caller`.
 
-    Two things show that a peer does not read. Data is *unsent* while the transport's buffer is full. Data is *unread*
-    until a pong confirms it, which `receipts` tracks.
+    Data is *unsent* while the transport's buffer is full, and *unread* until a pong confirms it.
     """
 
     server: OrbitServer
@@ -71,8 +65,8 @@ class OrbitWebSocket(WebSocketProtocol):
         super().__init__()
         self.last_activity_at = self.last_ping_at = time.monotonic()
         self.is_reading_paused = False
-        self._unsent_since: float | None = None  # when the transport's buffer became full
-        self._unsent_bytes = 0  # written since then
+        self._unsent_since: float | None = None
+        self._unsent_bytes = 0
         self._writable = asyncio.Event()
         self._writable.set()
         self.is_disconnected = False
@@ -82,7 +76,6 @@ class OrbitWebSocket(WebSocketProtocol):
     # -- Handshake
 
     def sendHttpErrorResponse(self, code: int, reason: str, responseHeaders: Any = None) -> None:
-        """Sends the API's JSON error instead of Autobahn's text. Autobahn calls this for an invalid handshake."""
         headers = [(str(name), str(value)) for name, value in responseHeaders or ()]
         error = InvalidArgument(reason) if code < 500 else Unavailable(reason)
         refusal = Refusal(code if 400 <= code < 600 else 400, error, headers=headers)
@@ -122,7 +115,7 @@ class OrbitWebSocket(WebSocketProtocol):
             self.application_queue.put_nowait(message | {"closed_by_server": self._closed_by_server})
 
     def check(self, now: float) -> None:
-        """Ping, and disconnect a peer that is silent or does not read. Replaces Daphne's wall-clock checks."""
+        """Replaces Daphne's checks, which use the wall clock."""
         if self.state != self.STATE_OPEN:
             return
         unsent_for_too_long = self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX
@@ -218,7 +211,6 @@ class OrbitWebSocket(WebSocketProtocol):
     # -- Messages of the application
 
     async def send(self, message: dict[str, Any]) -> None:
-        """The application's ASGI `send`; waits while the client does not read. Drops messages after a close."""
         kind = message["type"]
         if kind == "websocket.send" and self._unsent_since is not None:
             await self._writable.wait()
@@ -233,7 +225,7 @@ class OrbitWebSocket(WebSocketProtocol):
             self.handle_reply(message)
 
     def serverClose(self, code: int | None = None, reason: str | None = None) -> None:
-        """Refuse the opening handshake, or close an open connection. Unlike Autobahn's `sendClose`, allow any code."""
+        """Unlike Autobahn's `sendClose`, this allows any code, and can refuse a handshake."""
         if self.state == self.STATE_CONNECTING:
             self._refuse_handshake(refusals.of_handshake(code, reason))
             self.server.protocol_disconnected(self)

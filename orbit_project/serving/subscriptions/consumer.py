@@ -41,20 +41,18 @@ class EventConsumer(AsyncWebsocketConsumer):
         self._serving.cancel()
 
     async def _serve(self) -> None:
-        """Accepts the connection, and pushes until it ends. Before the accept, a close code becomes an HTTP status."""
+        """Before the accept, a close code becomes an HTTP status."""
         try:
             subscription = await self._subscribe()
             async with self._subscribers.admitted(subscription):
                 await self.accept()
                 await self._push(subscription)
-            # `_push` returns only when the server begins to shut down.
             code, reason = CloseCode.NODE_RESTARTS, DRAINING
         except Exception as error:
             code, reason = _closing(error)
         await self.close(code.value, reason)
 
     async def _subscribe(self) -> Subscription:
-        """Checks the handshake, and creates the `Subscription` in a thread, because that authenticates the token."""
         if handshakes.has_foreign_origin(self.scope):
             reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
             raise errors.PermissionDenied(reason)
@@ -65,11 +63,7 @@ class EventConsumer(AsyncWebsocketConsumer):
         return await self._subscribers.pool.run(partial(Subscription, token, query_string), key=address)
 
     async def _push(self, subscription: Subscription) -> None:
-        """Sends the subscriber's messages until the server drains.
-
-        A page is read only after the previous one was sent, so a slow subscriber ties up no thread and no backlog.
-        """
-        # These are the monotonic times at which each is due next. 0 means at once, and infinity means never.
+        """A page is read only after the previous one was sent, so a slow subscriber ties up no thread or backlog."""
         heartbeat_at = 0.0
         depths_at = 0.0 if subscription.queue_ids else math.inf
         while not self._subscribers.is_draining:
@@ -87,11 +81,7 @@ class EventConsumer(AsyncWebsocketConsumer):
 
 
 def _next_depths_at(now: float, *, was_first_read: bool) -> float:
-    """Returns the tick at which to read the depths next, so that reads are about `DEPTH_SECONDS` apart.
-
-    The first read can be at any time, even just before a tick, so a full interval must pass after it. Later reads
-    happen just after a tick. Waiting a full interval from there would miss the following tick.
-    """
+    """The first read can be just before a tick, and later ones are just after one, so their pauses differ."""
     pause = DEPTH_SECONDS if was_first_read else DEPTH_SECONDS / 2
     return _next_tick(now + pause, DEPTH_SECONDS)
 

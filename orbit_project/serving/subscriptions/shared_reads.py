@@ -17,10 +17,7 @@ Outcomes = dict[Subscription, list[str] | Exception]
 
 
 def read(group: Sequence[Subscription]) -> Outcomes:
-    """Returns each subscriber's next messages, or the error that ends it. Call it in a thread.
-
-    It checks the credentials again, as each request for the feed would.
-    """
+    """Returns each subscriber's next messages, or the error that ends it. It checks the credentials again."""
     principals = authenticate_again({subscription.principal.credential_id for subscription in group})
     outcomes: Outcomes = {}
     for subscription in group:
@@ -37,7 +34,6 @@ def read(group: Sequence[Subscription]) -> Outcomes:
 
 
 def _next_messages(subscription: Subscription, page: Page) -> list[str] | InvalidArgument:
-    """Moves the subscriber past the page and returns its messages, unless retention has overtaken it."""
     try:
         if subscription.is_behind:
             subscription.require_no_gap()
@@ -47,11 +43,7 @@ def _next_messages(subscription: Subscription, page: Page) -> list[str] | Invali
 
 
 def group_key(subscription: Subscription) -> Hashable:
-    """Returns a value that is equal for subscribers who can share a read.
-
-    Subscribers who have reached the end of the feed are close together, so one page serves them all. A subscriber that
-    is behind can be anywhere in the feed, so it shares only with those at exactly the same place.
-    """
+    """Subscribers at the end of the feed can share a page. One that is behind shares only at exactly its place."""
     namespace_id = subscription.principal.namespace_id
     kinds = subscription.with_events, subscription.with_operations
     if subscription.is_behind:
@@ -67,7 +59,7 @@ def _page_for(group: Sequence[Subscription]) -> Page:
     after = min(subscription.place.position for subscription in group)
     since = min(subscription.place.since for subscription in group)
     scopes = [subscription.principal.queue_scope for subscription in group]
-    sees_all_queues = None in scopes  # A scope is a set of queues, or None for all.
+    sees_all_queues = None in scopes
     scope = None if sees_all_queues else frozenset[str]().union(*filter(None, scopes))
     reader = replace(first.principal, queue_scope=scope)
     if first.with_operations:

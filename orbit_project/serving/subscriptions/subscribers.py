@@ -1,7 +1,4 @@
-"""Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop.
-
-They wait through `LongPolls`, which checks for changes once for everyone who waits.
-"""
+"""Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop."""
 
 import asyncio
 import math
@@ -36,7 +33,6 @@ class Subscribers:
     """A part of the node. Subscribers wait as long polls do, so nothing is polled while there are none."""
 
     name = "subscribers"
-    # Subscribers never delay a drain.
     is_drained = True
     attempts_running = 0
 
@@ -47,9 +43,7 @@ class Subscribers:
         self._throttle = throttle
         self._waits = LongPolls(pool, _changed, relay.pace)
         self._counts: Counter[str] = Counter()  # by application
-        # By application, the lock that lets only one of its groups read at a time.
         self._read_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        # For each group key, the read that has not begun yet: its subscribers so far, and its task.
         self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[shared_reads.Outcomes]]] = {}
 
     async def start(self) -> None:
@@ -64,7 +58,6 @@ class Subscribers:
 
     @asynccontextmanager
     async def admitted(self, subscription: Subscription) -> AsyncIterator[None]:
-        """Counts the subscriber during the block. Raises Unavailable if the node cannot take it."""
         application_id, limit = subscription.principal.application_id, server_limits.SUBSCRIBERS_MAX
         if self.is_draining:
             raise Unavailable(DRAINING)
@@ -79,7 +72,6 @@ class Subscribers:
             self._counts -= Counter([application_id])
 
     async def read(self, subscription: Subscription) -> list[str]:
-        """Returns the subscriber's next messages. It joins a read for its group that has not begun, or adds one."""
         key = shared_reads.group_key(subscription)
         if key not in self._next_reads:
             reading = asyncio.create_task(self._read_group(key, subscription.principal.application_id))
@@ -93,7 +85,7 @@ class Subscribers:
         return outcome
 
     async def _read_group(self, key: Hashable, application_id: str) -> shared_reads.Outcomes:
-        """Runs a read in a thread. An application's groups take turns, which leaves threads for its requests."""
+        """An application's groups take turns, which leaves threads for its requests."""
         async with self._read_locks.setdefault(application_id, asyncio.Lock()):
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)
@@ -111,14 +103,12 @@ class Subscribers:
         options = {"operations": subscription.with_operations, "since": since}
         kind = "events" if subscription.with_events else _NO_EVENTS
         wait = Wait((kind, principal.namespace_id), position, wait_ms, options)
-        # A change ends the wait no sooner than at the next multiple of `READ_SECONDS_MIN`. On a busy feed, subscribers
-        # therefore wake together, and share the next read.
+        # On a busy feed, subscribers wake together at a multiple of `READ_SECONDS_MIN`, and so share the next read.
         seconds_min = READ_SECONDS_MIN - now % READ_SECONDS_MIN
         await self._waits.hold(wait, caller=principal.application_id, arrived_at=now, seconds_min=seconds_min)
 
 
 def _changed(waits: Sequence[Wait]) -> set[Key]:
-    """Returns the keys of the waits that have something new to read. `LongPolls` calls this in a thread."""
     changed_keys = changed(waits)
     waits_for_operations: dict[Key, list[Wait]] = defaultdict(list)
     for wait in waits:

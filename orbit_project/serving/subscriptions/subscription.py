@@ -23,13 +23,10 @@ from tasks_app.limits import PAGE_LIMIT_MAX
 from tasks_app.models import Event, FeedEntryKind
 from tasks_app.states import Action
 
-# The allowed query parameters, and whether each may be repeated.
 _REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}
 
 
 class Page:
-    """Consecutive entries of a namespace's feed, and the position after them. It formats each message once."""
-
     def __init__(self, reader: Principal, entries: Sequence[Event | Notification], end: int) -> None:
         self.entries = entries
         self.end = end
@@ -37,7 +34,7 @@ class Page:
         self._messages: dict[Start, str] = {}
 
     def message(self, entry: Event | Notification, since: int, complete_from: int) -> str:
-        """Returns the entry's message. Its cursor includes the two times, so it is cached for each pair."""
+        """The message's cursor includes the two times, so it is cached for each pair."""
         assert entry.position is not None
         start = Start(Place(entry.position, since), complete_from)
         if start not in self._messages:
@@ -49,7 +46,6 @@ class Subscription:
     """What one subscriber asked for, and how far it has read. Create it and call `advance` in a thread."""
 
     def __init__(self, token: str, query_string: str) -> None:
-        """Authenticates and parses the request. Raises Unauthenticated, PermissionDenied or InvalidArgument."""
         self.principal = authenticate(token)
         query = parse_query(query_string, _REPEATABLE)
         self.with_events = query.flag("events") is not False  # An omitted flag is None.
@@ -67,22 +63,16 @@ class Subscription:
         self.place, self._complete_from = start
         self.require_no_gap()
         self.is_behind = True  # The feed may have more entries already, so it reads again without waiting.
-        # Whether the next `advance` also reports depths. The WebSocket's consumer sets this before each read.
         self.are_depths_due = bool(self.queue_ids)
-        self._sent_depths: dict[str, str] = {}  # the latest message, by queue ID
+        self._sent_depths: dict[str, str] = {}
 
     def authorize(self, principal: Principal | None) -> None:
-        """Replaces the principal with a freshly read one, which is None if the credential is no longer valid.
-
-        Raises Unauthenticated or PermissionDenied.
-        """
         if principal is None:
             raise Unauthenticated()
         self.principal = principal
         self._require_permissions()
 
     def require_no_gap(self) -> None:
-        """Raises InvalidArgument if retention has deleted entries that this subscriber has yet to get."""
         is_wanted = {FeedEntryKind.EVENT: self.with_events, FeedEntryKind.OPERATION: self.with_operations}
         kinds = [kind for kind in FeedEntryKind if is_wanted[kind]]
         require_no_gap(self.principal, kinds, Start(self.place, self._complete_from))
@@ -133,10 +123,7 @@ def _entry_message(entry: Event | Notification, cursor: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _depth_message(queue_id: str, period: float) -> str:
-    """Returns the message with a queue's backlog.
-
-    `period` is only part of the cache key, so that all subscribers share one count in each period.
-    """
+    """`period` is only part of the cache key, so that all subscribers share one count in each period."""
     backlog, oldest_waiting_ms = statistics.depth(queue_id)
     return _message(
         MessageType.QUEUE_DEPTH,

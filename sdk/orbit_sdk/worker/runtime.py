@@ -54,8 +54,6 @@ KEY_HOLDING_SHARE = 0.5
 
 @dataclass(frozen=True)
 class RuntimeSettings:
-    """The options of a worker that it does not announce to the server."""
-
     drain_timeout: float
     with_traceback: bool
     decimals: bool
@@ -143,7 +141,7 @@ class Runtime:
         )
 
     async def run(self) -> int:
-        """Run until drained, and return the number of unfinished attempts. Raises WorkerRefused and WorkerStuck."""
+        """Return the number of unfinished attempts. Raises WorkerRefused and WorkerStuck."""
         self._events.start()
         orphan_guard = guard_against_orphans()
         ticker = asyncio.ensure_future(self._tick())
@@ -184,7 +182,6 @@ class Runtime:
 
     @property
     def has_stuck_handlers(self) -> bool:
-        """Whether a cancelled handler or a finished one's observers still run. They could block Python's exit."""
         has_cancelled_handler = self._attempts.stuck.watching
         has_blocked_observers = bool(self._attempts.lingering)
         return has_cancelled_handler or has_blocked_observers
@@ -215,7 +212,6 @@ class Runtime:
         self.intake.announce(profile)
 
     def wake(self) -> None:
-        """Run the timers soon, even if the worker is idle."""
         if self._rest is not None:
             self._rest.set()
 

@@ -38,15 +38,12 @@ class DatabaseOperations(operations.DatabaseOperations):
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
 
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
-        """Makes lookups such as `icontains` work for letters outside ASCII.
-
-        In the columns' collation "C", UPPER leaves "é" unchanged, so it uses the default one, as for the pattern.
-        """
+        """In the columns' collation "C", UPPER leaves "é" unchanged, so `icontains` must use the default collation."""
         cast = super().lookup_cast(lookup_type, internal_type)
         return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
 
     def bulk_insert_sql(self, fields: Any, placeholder_rows: Any) -> str:
-        """Removes the collation from Django's casts to arrays of the columns' types, because a cast cannot name one."""
+        """A cast to an array cannot name a collation."""
         return super().bulk_insert_sql(fields, placeholder_rows).replace(' COLLATE "C"[]', "[]")
 
     def compose_sql(self, sql: str, params: Any) -> str:
@@ -64,7 +61,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     has_result_sets = not drivers.IS_PSYCOPG2
     session_attributes = ("_used_at", "_session_settings")
     _session_settings: session.Settings | None = None  # what the session already has; None behind a pooler
-    _lock_wait = ROW_LOCK_SECONDS  # the lock timeout for the next preamble
+    _lock_wait = ROW_LOCK_SECONDS
     # The call with which the current transaction has taken an advisory lock. Repeating it waits for that to end.
     _transaction_lock = ""
 
@@ -78,7 +75,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
-        del params["read_timeout"]  # The driver does not know this option. `round_trip` enforces it.
+        del params["read_timeout"]
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> drivers.Connection:
@@ -95,10 +92,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         self._require_one_server()
 
     def _require_one_server(self) -> None:
-        """Refuses a connection whose reads go to a standby while its writes go to the primary.
-
-        A standby lacks the session's settings and the latest commits. Pgpool-II chooses one per connection.
-        """
+        """Refuses a connection whose reads go to a standby, which lacks the session's settings and latest commits."""
         # Each question returns a row if its answer is yes. A standby that is promoted between the first two questions
         # would answer yes to both, although there is no proxy. The third question rules that out.
         questions = (session.READS_FROM_STANDBY, session.WRITES_TO_PRIMARY, session.READS_FROM_STANDBY)
@@ -112,16 +106,13 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     def _configure_session(self) -> None:
         info = self.connection.info
         statement = session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)
-        is_direct = self._send(statement)  # Behind a pooler, the statement sets nothing and returns no row.
+        is_direct = self._send(statement)
         if is_direct:
             self._session_settings = session.USUAL
 
     @contextmanager
     def without_session_settings(self) -> Iterator[None]:
-        """Lifts the session's time limits for a statement, such as VACUUM, that cannot be sent with a preamble.
-
-        If the block raises, the session's settings are not restored. Later statements then get them in their preambles.
-        """
+        """Lifts the session's time limits for a statement, such as VACUUM, that cannot be sent with a preamble."""
         if self._session_settings is not None:
             self._session_settings = None
             self._send("RESET ALL")
@@ -130,7 +121,6 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         self._configure_session()
 
     def assume_role_for_session(self) -> None:
-        """Applies `assume_role` to statements that are sent without a preamble. The connection must be direct."""
         if role := self.settings_dict["OPTIONS"].get("assume_role"):
             self._send(f"SET ROLE {self.ops.quote_name(role)}")
 
@@ -175,25 +165,21 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     def preamble(self, *, is_standalone_read: bool) -> list[str]:
         """The statements that the caller must send ahead of its own, in the same packet."""
         if drivers.transaction_status(self.connection) != drivers.IDLE:
-            return []  # The transaction's first statement has carried the preamble.
+            return []
         options = self.settings_dict["OPTIONS"]
         is_long = options["read_timeout"] > time_limits.RESPONSE_TIMEOUT_SECONDS
         needed = session.Settings(options.get("assume_role"), self._lock_wait, is_long)
         if is_standalone_read and needed == self._session_settings:
             return []
-        # `settings` is a single SELECT, which sets what the session lacks.
         settings = session.local_settings(needed, self._session_settings, self.connection.info.server_version)
         if self.autocommit:
             return [session.STANDALONE, settings]
         self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"
-        return [session.BEGIN, f"{settings}, {self._transaction_lock}"]  # The lock is one more column of the SELECT.
+        return [session.BEGIN, f"{settings}, {self._transaction_lock}"]
 
     @contextmanager
     def round_trip(self, *, commits: bool = False) -> Iterator[None]:
-        """Wraps one request: limits its time, notes a lost connection, and raises transient errors as operational.
-
-        `commits` says that the request commits a transaction. Any warning from the server then counts as an error.
-        """
+        """Limits a request's time, and translates its errors. With `commits`, any warning counts as an error."""
         connection = self.connection
         collector = drivers.collected_warnings(connection) if commits else nullcontext(list[str]())
         try:
@@ -228,7 +214,6 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self._send(statement)
 
     def _send(self, statement: str) -> int:
-        """Sends a statement without a preamble, and returns its number of rows."""
         with self.wrap_database_errors, self.round_trip(commits=statement == "COMMIT"):
             with self.connection.cursor() as cursor:
                 cursor.execute(statement)

@@ -54,7 +54,7 @@ class Server:
     database: str  # The three names are quoted for SQL.
     role: str  # whose privileges apply; it differs from the login with the option `assume_role`
     login: str  # the user that connected
-    version: int  # the major version
+    version: int
     encoding: str
     is_durable: bool
     has_standard_strings: bool
@@ -62,7 +62,6 @@ class Server:
     default_search_path: str
 
     def set_default(self, assignment: str) -> str:
-        """Returns the statement that makes a setting this login's default in this database."""
         return f"ALTER ROLE {self.login} IN DATABASE {self.database} SET {assignment}"
 
 
@@ -85,10 +84,7 @@ def faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def warnings(connection: BaseDatabaseWrapper) -> list[str]:
-    """Warns of logins that can read everything except Orbit's schema, at which their pg_dump would fail.
-
-    The tables hold secrets, so Orbit grants nothing by itself.
-    """
+    """Warns of logins whose pg_dump would fail at Orbit's schema. It holds secrets, so Orbit grants nothing itself."""
     (roles,) = first_row(connection, _BACKUP_ROLES)
     if roles is None:
         return []
@@ -149,17 +145,14 @@ def _setting_faults(server: Server) -> list[str]:
 
 
 def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
-    """Reports a search path in which Orbit's schema would hide the tables of a Django project.
-
-    The default path starts with the role's name, so a project that logs in as `orbit` would see Orbit's tables.
-    """
+    """The default search path starts with the role's name, so a project that logs in as `orbit` sees Orbit's tables."""
     path = [entry.strip(' "').replace("$user", server.role) for entry in server.default_search_path.split(",")]
     if SCHEMA not in path:
         return []
     with connection.cursor() as cursor:
         cursor.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'django_migrations'")
         projects = {schema for (schema,) in cursor.fetchall()} - {SCHEMA}
-    from_orbit_on = path[path.index(SCHEMA) :]  # A schema that comes earlier in the path is not hidden.
+    from_orbit_on = path[path.index(SCHEMA) :]
     if projects.isdisjoint(from_orbit_on):
         return []
     others = ", ".join(connection.ops.quote_name(schema) for schema in path if schema != SCHEMA)
@@ -176,7 +169,7 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
         " has_schema_privilege(id, 'CREATE'), NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = id)"
         f" FROM to_regnamespace('{SCHEMA}') AS id",
     )
-    if may_use is None:  # The schema does not exist.
+    if may_use is None:
         problem, statement = "create the schema", f"CREATE SCHEMA {SCHEMA} AUTHORIZATION {server.role}"
         is_allowed = may_create
     else:

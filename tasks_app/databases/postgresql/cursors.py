@@ -61,7 +61,7 @@ class CursorWrapper:
         # A standalone write commits, so it is checked for replication warnings.
         with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
             self.cursor.execute("; ".join([*preamble, query]), args)
-        for _ in preamble:  # Skip the preamble's results, so that the caller reads those of its own query.
+        for _ in preamble:
             self.nextset()
 
     def executemany(self, query: str, rows: Iterable[Parameters]) -> None:
@@ -74,7 +74,6 @@ class CursorWrapper:
 
     def fetchall(self) -> list[tuple[Any, ...]]:
         """Returns the remaining rows. As on the other engines, a statement without a result has none."""
-        # Each driver has its own attribute that is None after a statement without a result.
         has_result = self.cursor.description is not None if IS_PSYCOPG2 else self.cursor.rownumber is not None
         return self.cursor.fetchall() if has_result else []
 

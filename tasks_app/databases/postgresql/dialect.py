@@ -85,7 +85,6 @@ class PostgreSQLDialect(Dialect):
         return f"{column} IS NULL ORDER BY {key} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
-        """Takes an advisory lock for each key, on two 32-bit numbers from its hash."""
         # Sorted, so that overlapping batches cannot deadlock. Pairs never collide with locks on a single number.
         pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
         rows = ", ".join(f"({high}, {low})" for high, low in pairs)

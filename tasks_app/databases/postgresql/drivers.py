@@ -9,17 +9,16 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 # The two drivers share no types, and only one of them is installed.
 type Connection = Any
 type Cursor = Any
-driver: Final[Any] = vars(DatabaseWrapper)["Database"]  # the module `psycopg` or `psycopg2`
+driver: Final[Any] = vars(DatabaseWrapper)["Database"]
 
 IS_PSYCOPG2: Final[bool] = driver.__name__ == "psycopg2"
 
 # libpq's transaction statuses.
-IDLE: Final = 0  # outside a transaction
+IDLE: Final = 0
 FAILED: Final = 3  # in a transaction in which a statement has failed
 
 
 def transaction_status(connection: Connection) -> int:
-    """The status that the server sent with its last response."""
     return int((connection.info if IS_PSYCOPG2 else connection.pgconn).transaction_status)
 
 
@@ -36,7 +35,6 @@ def return_bytes(connection: Connection) -> None:
 
 @contextmanager
 def collected_warnings(connection: Connection) -> Iterator[list[str]]:
-    """Collects the messages that the server sends besides results and errors."""
     if IS_PSYCOPG2:
         connection.notices.clear()
         yield connection.notices

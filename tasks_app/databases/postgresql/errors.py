@@ -56,7 +56,6 @@ class PostgreSQLErrors(Errors):
 
 
 def sqlstate(error: BaseException) -> str | None:
-    """The SQLSTATE of a driver's error, or of the Django error that wraps it."""
     return _diagnostic(error, "sqlstate")
 
 

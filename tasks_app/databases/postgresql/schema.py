@@ -63,7 +63,6 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
     ) -> str | None:
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
-        # False sorts first, so this moves the index's preferred column, if it has one, to the front.
         ordered = sorted(fields, key=lambda field: field.column != schema_indexes.FIRST_COLUMNS.get(name))
         clause: str | None = super()._unique_sql(model, ordered, name, **options)  # type: ignore[misc]
         return clause

@@ -25,7 +25,7 @@ _HINT_CONDITIONS: Final = {
 # The WHERE clause of each partial index. None may test only the state, because `WHERE task_id = … AND state = 'READY'`
 # would imply it, and the planner might then read the whole index to find the one row.
 CONDITIONS: Final = {
-    **_HINT_CONDITIONS,  # The next three entries replace those of the same name, and extend their conditions.
+    **_HINT_CONDITIONS,
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/indexes.md).
     "task_to_claim": (
         f"{_HINT_CONDITIONS['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"
@@ -70,7 +70,6 @@ FIRST_COLUMNS: Final = {
 # The foreign keys, as (table, column), that get no index, because the planner might prefer it to a unique one.
 UNINDEXED_REFERENCES: Final = {("orbit_resource_key", "namespace_id")}
 
-# The statement that follows the creation of a table.
 ADDITIONAL: Final = {
     # If ANALYZE samples mostly the children of one parent, the planner expects every parent to have that many, and
     # scans the primary key for them. -0.5 fixes the estimate at two children per parent.
@@ -85,10 +84,7 @@ ADDITIONAL: Final = {
 
 
 def hint(index: str) -> str:
-    """Returns the SQL to put after a table's name so that the planner chooses this index, or "" if none is needed.
-
-    It joins a single empty row, only to have an ON clause. The planner reduces the join to its conditions.
-    """
+    """Returns the SQL that follows a table's name: a join of an empty row, which is reduced to its ON clause."""
     conditions = [_HINT_CONDITIONS[index]] if index in _HINT_CONDITIONS else []
     if index in _IN_ID_ORDER:
         conditions.append(f"({_IN_ID_ORDER[index]} OR {_SEEMS_EXPENSIVE})")

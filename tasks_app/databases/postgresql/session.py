@@ -32,8 +32,6 @@ DURABLE_COMMIT: Final = (
 
 
 class Settings(NamedTuple):
-    """What can differ between transactions."""
-
     role: str | None = None
     lock_seconds: int = ROW_LOCK_SECONDS
     is_long: bool = False  # lifts the time limits, for commands that read or change whole tables
@@ -53,10 +51,7 @@ def session_settings(*, announced_pid: int, server_version: int) -> str:
 
 @cache
 def local_settings(settings: Settings, of_session: Settings | None, server_version: int) -> str:
-    """A statement that applies what the session lacks until the transaction ends. It contains no `%`.
-
-    `of_session` is the settings that the session already has, or None behind a pooler.
-    """
+    """The statement contains no `%`. `of_session` is None behind a pooler."""
     present = {} if of_session is None else _values(of_session, server_version)
     missing = {name: value for name, value in _values(settings, server_version).items() if present.get(name) != value}
     return "SELECT " + ", ".join(filter(None, [_set_configs(missing, is_local=True), DURABLE_COMMIT]))

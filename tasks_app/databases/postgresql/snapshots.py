@@ -48,9 +48,8 @@ _LAST_ENTRY_IS_NEWER: Final = (
 
 
 def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int]:
-    """Returns the holders that are older than `before_us`, each with the time since which it is known to exist."""
     since_by_holder: dict[str, int] = {}
-    estimates: dict[str, int | None] = {}  # by horizon, which many sessions can share
+    estimates: dict[str, int | None] = {}
     with connection.cursor() as cursor:
         cursor.execute(_HOLDERS)
         for name, horizon, began_us in cursor.fetchall():
@@ -63,11 +62,7 @@ def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int
 
 
 def _estimate_start(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
-    """Returns the earliest second at which the audit log shows that `horizon` existed, or None if after `before_us`.
-
-    If a later transaction had written an audit entry by some time, then the horizon's transaction had begun by that
-    time too. An entry's ID begins with its time, so a binary search over the seconds finds the first such entry.
-    """
+    """Searches the audit log for the earliest second at which a transaction after `horizon` had written an entry."""
     seconds = range(before_us - DATED_SECONDS_MAX * US_PER_SECOND, before_us + 1, US_PER_SECOND)
 
     def existed_at(at_us: int) -> bool:

@@ -8,7 +8,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 # Sorting stays on: to avoid sorting a few rows, the planner would read a whole table in the order of its primary key.
 PLANNER_SETTINGS: Final = {f"enable_{method}": "off" for method in ("seqscan", "bitmapscan", "hashjoin", "mergejoin")}
 
-SMALL_TABLE_PAGES: Final = 8  # tables are first analyzed at twice this size
+SMALL_TABLE_PAGES: Final = 8
 
 # Selects the tables that this role owns and that have doubled. `relpages` is the size at the last ANALYZE or VACUUM.
 _DOUBLED_TABLES: Final = """
@@ -20,7 +20,6 @@ _DOUBLED_TABLES: Final = """
 
 
 def analyze_doubled(connection: BaseDatabaseWrapper) -> None:
-    """Analyzes each table that is twice as large as the catalog says, unless another session is already at it."""
     with connection.cursor() as cursor:
         cursor.execute(_DOUBLED_TABLES, [SMALL_TABLE_PAGES])
         for (table,) in cursor.fetchall():

@@ -45,7 +45,6 @@ class PostgreSQLUpkeep(Upkeep):
 
     @contextmanager
     def migration_lock(self, waiting: Callable[[], None]) -> Iterator[None]:
-        """Takes the lock, and creates Orbit's schema if it is missing. Explains a migration's lack of privileges."""
         with migration_lock(self.connection, waiting):
             # IF NOT EXISTS would need the privilege even if the schema exists.
             if first_row(self.connection, f"SELECT to_regnamespace('{SCHEMA}') IS NULL")[0]:

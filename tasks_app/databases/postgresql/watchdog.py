@@ -16,7 +16,6 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def limit(connection: Connection, seconds: float) -> Iterator[None]:
-    """Breaks the connection if the block takes longer than `seconds`."""
     request = Request(lambda: _descriptor_of(connection), seconds)
     _watchdog.watch(request)
     try:

@@ -1,8 +1,6 @@
 """Tells people about unknown outcomes, dead letters and stalled queues.
 
 A *problem* is something to alert about, and consists of *items*, such as tasks. An *incident* is a group of tasks that
-became UNKNOWN for the same cause. A *channel* is the row for one kind of problem, one namespace and one destination.
-A sender *claims* an alert on it, which is unrelated to the claim of a task, sends the alert, and *confirms* it.
-
-A `queue_scope` is the IDs of the queues that a worker may see, or None for all.
+became UNKNOWN for the same cause. A *channel* is the row for one kind of problem, one namespace and one destination. A
+sender *claims* an alert on it, sends the alert, and *confirms* it.
 """

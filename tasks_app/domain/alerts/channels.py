@@ -22,8 +22,8 @@ from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import AlertChannel
 
 CLAIM_SECONDS: Final = 120
-BUCKET_ALERTS: Final = 10  # how many alerts a channel may send at once
-SLOW_SEARCH_SECONDS: Final = 1.0  # A slower search is followed by a pause of `PAUSE_RATIO` times its duration.
+BUCKET_ALERTS: Final = 10
+SLOW_SEARCH_SECONDS: Final = 1.0
 PAUSE_RATIO: Final = 20
 _NOTHING_SENT: Final = "{}"
 
@@ -43,24 +43,19 @@ class Channel:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The right to send one alert about these problems. The sender passes `claim_id` to `confirm`."""
-
     claim_id: str
     problems: Sequence[Problem]
 
 
 class _Sent(NamedTuple):
-    """The last alert about a problem. The columns `sent` and `claimed` have one for each problem's key, as JSON."""
+    """The last alert about a problem. The columns `sent` and `claimed` have one for each problem, as JSON."""
 
-    newest_item_at: int = 0  # when the newest item that the alert covered arose; 0 if it covered none
-    at: int = 0  # when the alert was claimed; 0 if there was no alert
+    newest_item_at: int = 0
+    at: int = 0
 
 
 def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | None:
-    """Claims the next alert, or returns None if none is due or allowed. `find` searches for the current problems.
-
-    The alert covers one problem. If an alert for each would exceed the rate limit, it covers all that are due.
-    """
+    """An alert covers one problem, or all that are due if an alert for each would exceed the rate limit."""
     lease = _lease_of(channel)
     row, now_us = lease.row, database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
@@ -89,7 +84,6 @@ def _alerts_left(channel: Channel, *, us_until_full: int) -> int:
 
 
 def _record_empty_search(lease: RowLease[AlertChannel], sent: dict[str, _Sent], search_seconds: float) -> None:
-    """Stores `sent` if it has changed. After a slow search, it also blocks the channel, to spare the database."""
     pause_seconds = PAUSE_RATIO * search_seconds if search_seconds > SLOW_SEARCH_SECONDS else 0
     if pause_seconds or json.dumps(sent) != lease.row.sent:
         lease.hold(pause_seconds, sent=json.dumps(sent))
@@ -107,11 +101,10 @@ def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
 
 
 def confirm(channel: Channel, claim_id: str) -> None:
-    """Records that the alert was sent. Does nothing if it was confirmed before, or has been claimed again."""
+    """Does nothing if the alert was confirmed before, or has been claimed again."""
 
     def write(tx: Tx) -> None:
         ours = AlertChannel.objects.filter(pk=channel.channel_id, claim_id=claim_id)
-        # The alert costs one token, which delays the time at which the bucket is full.
         if row := ours.first():
             refilled_at = from_datetime(row.refilled_at) + channel.refill_seconds * US_PER_SECOND
             ours.update(sent=row.claimed, claim_id=None, claimed=None, next_at=tx.now_us, refilled_at=refilled_at)
@@ -138,10 +131,7 @@ def _lease_of(channel: Channel) -> RowLease[AlertChannel]:
 
 
 def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int) -> dict[str, _Sent]:
-    """Returns the stored records of sent alerts, without those that no longer matter.
-
-    A problem that has ended keeps only the time of a recent alert, which delays the next one if it returns.
-    """
+    """A problem that has ended keeps only the time of a recent alert, which delays the next one if it returns."""
     current = {problem.key for problem in problems}
     return {
         key: _Sent(newest_item_at if key in current else 0, at)

@@ -23,7 +23,7 @@ Send = Callable[[Summary], None]
 
 
 class NotSent(Exception):
-    """A destination did not accept an alert. The message gives the reason, and contains no secret."""
+    """The message contains no secret."""
 
 
 def configured() -> dict[str, Send]:
@@ -43,7 +43,7 @@ def _post(summary: Summary) -> None:
     url, content = settings.ORBIT.alert_webhook_url or "", json.dumps({"text": text}).encode()
     answer = call_once("POST", url, timeout_ms=TIMEOUT_SECONDS * 1000, body_bytes_max=4096, content=content)
     if not answer.is_success:
-        raise NotSent(answer.status or answer.fault)  # `fault` says why there was no HTTP response.
+        raise NotSent(answer.status or answer.fault)
 
 
 def _mail(summary: Summary) -> None:
@@ -69,7 +69,7 @@ def _mail(summary: Summary) -> None:
 
 
 def _submit(message: EmailMessage) -> list[str]:
-    """Hands the mail to the SMTP server, and returns the recipients that it refused. It logs in only over TLS."""
+    """Returns the recipients that the server refused. It logs in only over TLS."""
     server = settings.ORBIT.smtp_url
     assert server is not None
     client: smtplib.SMTP

@@ -20,8 +20,8 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datet
 from tasks_app.models import Namespace, Queue, Task, TaskSequence
 from tasks_app.states import TaskState
 
-GATHER_SECONDS: Final = 5  # how long an incident's alert waits for further tasks
-NAMES_MAX: Final = 10  # the most names in one list, and the most problems in one alert's text
+GATHER_SECONDS: Final = 5
+NAMES_MAX: Final = 10
 _CAUSES: Final = {
     Cause.WORKER_LOST: "the worker was lost",
     Cause.TIMEOUT: "the task did not stop at its timeout",
@@ -47,10 +47,10 @@ _WORDING: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something to alert about. `key` identifies it from one search to the next, and `facts` become the text."""
+    """`key` identifies it from one search to the next, and `facts` become the text."""
 
     key: str
-    count: int  # of its items, which are tasks, sequences or queues
+    count: int
     facts: Mapping[str, str]
     path: str  # of its page in the admin site
     times: Collection[int]  # when its items arose; only a newer item causes another alert
@@ -115,7 +115,6 @@ def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | N
 
 
 def _incident_problem(incident: Incident, times: Collection[int], *, resolving: int = 0) -> Problem:
-    """Describes an incident. `resolving` counts its other tasks, which need no person yet."""
     facts = {
         "cause": _CAUSES[incident.cause],
         "handler": _listed(Counter(task.handler for task in incident.tasks)),
@@ -136,7 +135,6 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
 
 
 def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
-    """Whether a worker that was lost within two lease periods still has running tasks, which will join the incident."""
     if incident.cause is not Cause.WORKER_LOST or incident.last_at + 2 * lease_us < database_now_us():
         return False
     queue_ids = list(Queue.objects.filter(namespace_id=incident.namespace_id).values_list("pk", flat=True))
@@ -148,10 +146,7 @@ def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
 
 
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
-    """Returns the namespace's dead letters as at most two problems.
-
-    Those that halt a sequence are a problem of their own, so that a recent alert about the others does not delay them.
-    """
+    """Halted sequences are a problem of their own, so that a recent alert about others does not delay them."""
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
     halted = halts.of_namespace(namespace_id, queue_scope)
@@ -161,7 +156,7 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
-    """Describes the halted sequences as one problem. It omits their keys, which are made from tasks' arguments."""
+    """Omits the sequences' keys, which are made from tasks' arguments."""
     heads = list(halted.values_list(halts.of_head("handler__handler"), "halted_at"))
     if not heads:
         return []

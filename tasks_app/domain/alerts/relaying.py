@@ -17,7 +17,7 @@ KINDS: Final = (Kind.INCIDENTS, Kind.DEAD_LETTERS, Kind.REFUSALS)
 
 
 def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, Summary] | None:
-    """Returns the claim's id and the alert, if one is due. `latest_at` is the time of the worker's latest refusal."""
+    """`latest_at` is the time of the worker's latest refusal."""
     if kind not in KINDS:
         raise InvalidArgument.field("kind", f"must be one of {', '.join(KINDS)}")
     has_time, needs_time = latest_at is not None, kind == Kind.REFUSALS
@@ -34,13 +34,12 @@ def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, 
 
 
 def confirm(principal: Principal, claim_id: str) -> None:
-    """Records that the claimed alert was sent. The claim's kind is not given, so each channel is tried."""
+    """The claim's kind is not given, so each channel is tried."""
     for kind in KINDS:
         channels.confirm(_channel_of(principal, kind), claim_id)
 
 
 def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary] | None:
-    # A channel decides from a list of problems whether an alert is due. Only the time in this one is real.
     problem = Problem(principal.namespace_id, count=1, facts={}, path="", times=[latest_at])
     found = channels.claim(_channel_of(principal, Kind.REFUSALS), lambda: [problem])
     if found is None:

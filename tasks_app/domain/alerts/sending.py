@@ -18,7 +18,7 @@ from tasks_app.models import Namespace, Task
 from tasks_app.observability.telemetry import logger
 
 LOG_REPEAT_SECONDS: Final = 60  # between two log messages about an incident that keeps growing
-BACKLOG_CHECK_SECONDS: Final = 60.0  # between two searches for dead letters and stalled queues
+BACKLOG_CHECK_SECONDS: Final = 60.0
 # How long one destination may take per step. A slow one continues in the next step, so that it does not delay others.
 TURN_SECONDS: Final = 30.0
 
@@ -48,7 +48,6 @@ class Alerts:
 
 
 def next_alert_sql(tx: Tx) -> str:
-    """Returns the idle poll's query, which gives 0 if a step may have something to do, and otherwise NULL."""
     if destinations.configured():
         return "SELECT 0"
     incident = (
@@ -59,7 +58,7 @@ def next_alert_sql(tx: Tx) -> str:
 
 
 def _log_incidents(namespace_id: str) -> None:
-    """Logs the namespace's new incidents. The log is a channel too, so that only one server reports each."""
+    """The log is a channel too, so that only one server reports each incident."""
     channel = Channel(namespace_id, Kind.INCIDENTS, "log", repeat_seconds=LOG_REPEAT_SECONDS, refill_seconds=1)
     while claim := channels.claim(channel, partial(problems.all_incidents, namespace_id)):
         tenant = problems.tenant_name(namespace_id)

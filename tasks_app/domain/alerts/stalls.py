@@ -68,7 +68,6 @@ def stalled_queues(namespace_id: str) -> list[Problem]:
 
 
 def _longest_waits() -> dict[str, float]:
-    """Returns the longest wait in seconds of each queue that has a starving priority."""
     observed = observation.latest()
     tiers = sorted(observed.starving if observed else (), key=lambda tier: tier.oldest_seconds)
     return {tier.queue_id: tier.oldest_seconds for tier in tiers}
@@ -89,7 +88,6 @@ def _handlers_by_reason(queue: Queue) -> dict[str, set[str]]:
 
 
 def _first_tasks(queue: Queue) -> list[Task]:
-    """Returns the first ready task of each handler, lane and tier. If any of these are overdue, returns only those."""
     with reading() as tx:
         sql = (
             f"SELECT task_id, available_at FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"

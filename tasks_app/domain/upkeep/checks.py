@@ -27,17 +27,15 @@ Row = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class CounterDrift:
-    """An application, queue or resource key whose counters differ from its tasks; values by column."""
-
     kind: str
-    identity: Any  # the row's primary key
+    identity: Any
     stored: dict[str, int]
     counted: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A violated invariant. A note is harmless and goes away by itself; a `drift` can be repaired."""
+    """A note is harmless and goes away by itself, and a `drift` can be repaired."""
 
     check: str
     object_id: str
@@ -65,11 +63,7 @@ def run_check(name: str) -> Iterator[Finding]:
 def walk(
     sql: str, *values: Any, table: str = "orbit_task", key: str = "task_id", after: Any = "", size: int | None = None
 ) -> Iterator[Row]:
-    """Runs a query over a table, a chunk of keys at a time, and yields its rows.
-
-    The query's first two parameters must be for `key > %s` and `key <= %s`. `values` are the further ones.
-    `after` must sort before the first key, and `size` is the number of keys in a chunk.
-    """
+    """Runs a query over a table in chunks. Its first two parameters must be for `key > %s` and `key <= %s`."""
     size = size or CHUNK
     chunk = f"SELECT {key} FROM {table} WHERE {key} > %s ORDER BY {key} LIMIT {size}"
     count = size
@@ -86,7 +80,7 @@ def walk_resource_keys(sql: str) -> Iterator[Row]:
 
 
 def sql_list(words: Iterable[str]) -> str:
-    """Formats Orbit's own enum values as an SQL list. Only a constant list lets a subquery use the index."""
+    """Only a constant list lets a subquery use the index. Pass only Orbit's own enum values."""
     return "(" + ", ".join(f"'{word}'" for word in sorted(words)) + ")"
 
 
@@ -123,19 +117,15 @@ def _check_resource_keys() -> Iterator[Finding]:
 
 
 def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
-    """Compares the counters of one row with its tasks; None if they agree or the row is gone."""
     index = tx.dialect.force_index("task_to_claim")
     tasks_of_row = {
         "application": f"{index} WHERE queue_id IN (SELECT queue_id FROM orbit_queue WHERE application_id = %s)",
         "queue": f"{index} WHERE queue_id = %s",
         RESOURCE_KEY: " WHERE resource_ref = %s",
     }[kind]
-    # For each counter's column, the states of the tasks that it counts.
     columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
     key = _PRIMARY_KEYS[kind]
-    # A resource key has no count parts.
     stored_sql = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
-    # The query selects two values for each counter: first the stored one, then the counted one.
     pairs = ", ".join(
         f"{stored_sql[column]}, (SELECT COUNT(*) FROM orbit_task{tasks_of_row} AND state IN {sql_list(states)})"
         for column, states in columns.items()
@@ -158,10 +148,10 @@ def _finding(drift: CounterDrift) -> Finding:
 
 
 def repair(drift: CounterDrift, *, actor: Actor) -> bool:
-    """Resets the counters to the current task counts. Returns False if they already match.
+    """Resets the counters, and returns False if they already match.
 
-    No task may change between the count and the write. So this first closes the count parts, which forces every
-    transaction that changes the tasks to update the row itself. It then locks the row, so those transactions wait.
+    No task may change between the count and the write. Closing the count parts forces every change to update the row
+    itself, which is then locked.
     """
     table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
 
@@ -193,7 +183,6 @@ def record_run(*, faults: int, notes: int, repaired: int, seconds: float, actor:
 
 
 def last_run() -> dict[str, Any]:
-    """What `record_run` last recorded, and when (`at`, a datetime); empty if no such entry is kept."""
     entry = AuditEntry.objects.filter(object_id="database", action="check.run").order_by("-audit_id").first()
     return {} if entry is None else {"at": entry.created_at, **json.loads(entry.data or "{}")}
 

@@ -29,28 +29,26 @@ UNFINISHED_RECOVERY = "a recovery is unfinished: wait for orbit_recover, or run 
 
 
 class CopyGuard:
-    """Refuses this process's transactions while the database is a copy or is being recovered.
+    """`previous_keys` are secret keys that are being replaced. A fingerprint includes their digests.
 
-    A fingerprint includes digests of the secret keys, and `previous_keys` are the keys that are being replaced.
-
-    With `adopts`, a database that has no fingerprint gets one. A project's development server turns that off, so that
-    developers can copy their folder.
+    With `adopts`, a database without a fingerprint gets one. A development server turns that off, so that developers
+    can copy their folder.
     """
 
     def __init__(self, previous_keys: Sequence[str] = (), *, adopts: bool = True) -> None:
         self._keys = [key.encode() for key in (settings.ORBIT.secret_key, *previous_keys)]
         self._adopts = adopts
-        self._has_seen_fingerprint = False  # whether this process has seen or stored a fingerprint in the database
-        self._has_logged = False  # whether the copy was logged since the last check that passed
-        self._passed_at = -math.inf  # when a check last passed, in monotonic seconds
+        self._has_seen_fingerprint = False
+        self._has_logged = False
+        self._passed_at = -math.inf
 
     def install(self) -> None:
-        """Guards all later transactions of this process. The database need not be reachable yet."""
+        """The database need not be reachable yet."""
         transactions.preconditions.append(self.require_original)
         readiness.register("identity", self.require_original)
 
     def require_original(self) -> None:
-        """Raises DatabaseHeld if the database must not be used. A passed check counts for `CHECK_SECONDS`."""
+        """Raises DatabaseHeld."""
         now = time.monotonic()
         if now - self._passed_at >= CHECK_SECONDS:
             self._compare()
@@ -75,10 +73,9 @@ class CopyGuard:
         return row.exists()
 
     def _compare(self) -> None:
-        """Raises DatabaseHeld if the database is a copy, is being recovered or awaits its first migration.
+        """Raises DatabaseHeld, or adds any new database server or secret key to the stored fingerprint.
 
-        Otherwise it adds any new database server or secret key to the stored fingerprint. A copy has both unknown, so
-        without this, a failover today and a key rotation next month would add up to a copy.
+        Otherwise a failover today and a key rotation next month would add up to a copy.
         """
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)
@@ -99,7 +96,6 @@ class CopyGuard:
             DatabaseIdentity.objects.filter(fingerprint=text).update(fingerprint=known.to_json())
 
     def _adopt(self) -> None:
-        """Stores the first fingerprint, unless this process has already seen one. Raises DatabaseHeld."""
         # If the fingerprint has disappeared, a dump may be loading. A new row would take the place of the dump's own,
         # and the copy would then pass for an original.
         if self._has_seen_fingerprint:
@@ -128,7 +124,6 @@ def is_recovering() -> bool:
 
 
 def _stored() -> DatabaseIdentity:
-    """Returns the database's identity, or an empty, unsaved one if it has no row. Raises DatabaseHeld."""
     try:
         identity: DatabaseIdentity | None = DatabaseIdentity.objects.first()
     except ProgrammingError as error:

@@ -29,12 +29,11 @@ QUEUES_PER_TRANSACTION: Final = 50
 class PartUpkeep:
     def __init__(self, incarnation: str) -> None:
         count_parts.this_process.incarnation = incarnation
-        # Both are in monotonic seconds.
         self._check_every_step_until = 0.0
         self._next_idle_check_at = 0.0
 
     def step(self) -> None:
-        changed_queues = count_parts.this_process.take_written()  # by this server, since the last step
+        changed_queues = count_parts.this_process.take_written()
         without_part = [queue_id for queue_id in changed_queues if queue_id not in count_parts.this_process.parts]
         self._fold_if_worth_checking(has_written_parts=len(without_part) < len(changed_queues))
         if without_part:
@@ -54,7 +53,6 @@ class PartUpkeep:
         self._in_batches(count_parts.open_own_parts, eligible.values_list("application_id", "pk"))
 
     def fold_due(self) -> None:
-        """Folds the parts of the queues that are due, and closes those of a queue in which a server has left one."""
         with reading() as tx:
             queue_rows = tx.rows(*self._queues_with_parts)
         to_close, to_fold = [], []
@@ -68,11 +66,10 @@ class PartUpkeep:
 
     @cached_property
     def _queues_with_parts(self) -> Query:
-        """Returns the query for `fold_due`. It is cached, because building it costs more than running it."""
+        """It is cached, because building the query costs more than running it."""
         with reading() as tx:
             has_changes = Exists(CountPart.objects.filter(queue=OuterRef("pk")).exclude(unfinished=0, running=0))
             is_due = Q(has_changes, parts_folded_at__lte=count_parts.seconds_ago(tx, FOLD_SECONDS))
-            # `parts_folded_at` is NULL unless the queue has parts.
             queues = Queue.objects.exclude(parts_folded_at=None)
             queues = queues.annotate(is_abandoned=count_parts.has_abandoned_part(tx), is_due=is_due)
         return queues.values_list("application_id", "pk", "is_abandoned", "is_due").query.sql_with_params()

@@ -1,8 +1,7 @@
-"""Erases the payloads of sensitive tasks that no longer need them, and the errors and logs that may quote them.
+"""Erases the payloads of sensitive tasks, and the errors and logs that may quote them.
 
-A sensitive task's `Erasure` row says when to check it next. The ledger makes the check due when the task ends. A parent
-or a follow-up task may need the payload for longer, so the checks repeat at growing intervals. See
-docs/internals/decisions/history.md.
+The ledger makes a task's `Erasure` due when it ends. A parent or a follow-up task may need the payload for longer, so
+the checks repeat at growing intervals (docs/internals/decisions/history.md).
 """
 
 import json
@@ -27,7 +26,6 @@ BATCH: Final = 50
 
 
 def erase_due() -> bool:
-    """Checks some of the due erasures, each in its own transaction. Returns whether there may be more."""
     due = list(Erasure.objects.filter(due_at__lte=database_now_us()).order_by("due_at")[:BATCH])
     for erasure in due:
         run_transaction(partial(_check, erasure=erasure))
@@ -61,10 +59,7 @@ def _find(task_id: str | None) -> Task | None:
 
 
 def _needs_payload(tx: Tx, task: Task) -> bool:
-    """Returns whether a run, a replay, the parent or a follow-up task may still read the payload.
-
-    A parent that gathers the results of its children may compare their payloads when it resumes.
-    """
+    """A parent that gathers its children's results may compare their payloads when it resumes."""
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
     return _awaits_on_failure(task) or _was_just_reconciled(tx, task) or awaits_on_settled(task.pk, tx.now_us)
@@ -77,29 +72,23 @@ def _awaits_on_failure(task: Task) -> bool:
 
 
 def _was_just_reconciled(tx: Tx, task: Task) -> bool:
-    """Whether a reconciliation ended the task within `RECONCILED_HOLD`, the time left for its follow-up task."""
     reconciled = Event.objects.filter(task_id=task.pk, type=EventType.RECONCILED, state__in=sorted(FINAL_STATES))
     return reconciled.filter(created_at__gt=to_datetime(tx.now_us) - RECONCILED_HOLD).exists()
 
 
 def _may_run(task: Task | None) -> bool:
-    """Whether the task or its latest replay is unfinished, or may still be replayed."""
     while task is not None and task.replayed_as is not None:
         task = _find(task.replayed_as)
     if task is None or task.state == TaskState.SUCCEEDED:
         return False
     if task.state not in FINAL_STATES:
         return True
-    # An operator has dismissed the task, a later debounced call has replaced it, or it is a replay that was undone.
     is_given_up = task.dismissed_at or task.superseded_by or was_undone(task)
     return not is_given_up
 
 
 def _erase_reports(task: Task) -> None:
-    """Erases what workers reported about the task: errors, progress messages, logs and the results of steps.
-
-    The SDK masks the payload's values in these, but not values derived from them. Other workers mask nothing.
-    """
+    """The SDK masks the payload's values in reports, but not values derived from them. Other workers mask nothing."""
     attempts = list(Attempt.objects.filter(task_id=task.pk))
     for attempt in attempts:
         if attempt.error or attempt.progress_message or attempt.late_report:
@@ -111,7 +100,7 @@ def _erase_reports(task: Task) -> None:
     _erase_progress_messages(task)
     Inquiry.objects.filter(pk=task.pk).update(message=None)
     steps = list(Step.objects.filter(task_id=task.pk).order_by("number"))
-    conceal(steps)  # removes results and exception messages from these objects, which the loop then saves
+    conceal(steps)
     for step in steps:
         Step.objects.filter(pk=step.pk).update(result=step.result, size=result_bytes(step.result), reconcile_call=None)
 

@@ -26,25 +26,22 @@ QUEUES_PER_STEP: Final = 10
 PAGE_ROWS: Final = 200
 BLOCKED_KEYS_PER_STEP: Final = 20
 EXPIRED_BATCH: Final = 500
-PAUSE_RATIO: Final = 50  # A queue that several nodes serve pauses for this many times as long as its page took.
+PAUSE_RATIO: Final = 50
 PAUSE_SECONDS_MAX: Final = 30.0
 
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
 
 
 class KeyUpkeep:
-    """Checks the keys of a few queues in each step, and remembers where the step ended."""
-
     def __init__(self) -> None:
         self._last_queue = ""  # Here and below, the position "" means the beginning.
-        self._last_key: dict[str, str] = {}  # by queue: the last key that was compared with its tasks
+        self._last_key: dict[str, str] = {}
         # By queue, where `_next_blocked_tasks` continues: after which fairness key, and how many tasks to skip.
         self._recheck_position: dict[str, tuple[str, int]] = {}
-        self._paused_until: dict[str, float] = {}  # by queue, in monotonic seconds
+        self._paused_until: dict[str, float] = {}
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> bool:
-        """Does one batch of each kind of work. Returns True if more is waiting and no failing queue is skipped."""
         expired = _expired_keys()
         expired_count = sum(len(key_refs) for key_refs in expired.values())
         has_more = expired_count == EXPIRED_BATCH
@@ -71,10 +68,9 @@ class KeyUpkeep:
         return queue_ids
 
     def _check_page_if_due(self, queue_id: str) -> bool:
-        """Like `_check_page`, but pauses between the pages of a queue that several nodes serve.
+        """Pauses between the pages of a queue that several nodes serve.
 
-        The rows of such a queue always lag a little (`fairness/deferred.py`), so nearly every comparison ends in a
-        correction. Without the pause, this job would keep taking the queue's lock.
+        Its rows always lag a little (`fairness/deferred.py`), so corrections would keep taking the queue's lock.
         """
         if not deferred.applies_to(queue_id):  # Only this node serves the queue.
             self._paused_until.pop(queue_id, None)
@@ -86,10 +82,7 @@ class KeyUpkeep:
         return False
 
     def _check_page(self, queue_id: str) -> bool:
-        """Corrects the backlog rows of the queue's next keys. Returns True if a row was wrong and more keys follow.
-
-        If no unfinished task has a key any more, it also clears the queue's `has_fairness_keys`.
-        """
+        """Corrects the backlog rows of the next keys. Returns True if a row was wrong and more keys follow."""
         after = self._last_key.pop(queue_id, "")
         with reading() as tx:
             changes, last_key = _read_page(tx, queue_id, after)
@@ -97,7 +90,7 @@ class KeyUpkeep:
         if is_wrong:
             run_transaction(partial(_correct, queue_id=queue_id, changes=changes))
         is_empty_first_page = not after and not changes
-        if last_key is not None:  # More keys may follow.
+        if last_key is not None:
             self._last_key[queue_id] = last_key
         elif is_empty_first_page and not _has_unfinished_keys(queue_id):
             run_transaction(partial(_clear_has_fairness_keys, queue_id=queue_id))
@@ -122,7 +115,6 @@ class KeyUpkeep:
             run_transaction(lambda tx: ResourceKey.objects.filter(pk__in=to_recheck).update(recheck_at=tx.now_us))
 
     def _next_blocked_tasks(self, queue_id: str) -> list[str]:
-        """Returns the IDs of the next tasks that could get their resource key, but whose fairness key is blocked."""
         after, skipped_tasks = self._recheck_position.pop(queue_id, ("", 0))
         blocked = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)
         blocked = blocked.filter(fairness_key__gt=after).order_by("fairness_key")
@@ -132,15 +124,14 @@ class KeyUpkeep:
         tasks = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__in=keys, lane=Lane.KEYED)
         in_index_order = tasks.order_by("fairness_key", "handler_id", "tier", "dispatch_at")
         task_ids = list(in_index_order.values_list("pk", flat=True)[skipped_tasks : skipped_tasks + PAGE_ROWS])
-        if len(task_ids) == PAGE_ROWS:  # The same keys may have more tasks.
+        if len(task_ids) == PAGE_ROWS:
             self._recheck_position[queue_id] = after, skipped_tasks + PAGE_ROWS
-        elif len(keys) == BLOCKED_KEYS_PER_STEP:  # More keys may follow.
+        elif len(keys) == BLOCKED_KEYS_PER_STEP:
             self._recheck_position[queue_id] = keys[-1], 0
         return task_ids
 
 
 def _expired_keys() -> dict[str, list[int]]:
-    """Returns, by queue, the IDs of the `FairnessKey` rows that have no settings and whose start rate has refilled."""
     with reading() as tx:
         if not tx.has_due("orbit_fairness_key", "expires_at"):
             return {}
@@ -157,10 +148,7 @@ def _delete_expired(tx: Tx, queue_id: str, key_refs: Sequence[int]) -> None:
 
 
 def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | None]:
-    """Reads the next keys that have ready tasks or backlog rows. Returns them, and the last key if more may follow.
-
-    They are returned as if a transaction had just made their tasks claimable, so that `backlogs` can correct the rows.
-    """
+    """Returns the next keys as if their tasks had just become claimable, and the last key if more may follow."""
     ready = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__gt=after).order_by("fairness_key")
     tasks = list(ready.values_list("fairness_key", "lane", "handler_id", "tier")[:PAGE_ROWS])
     backlog_rows = KeyBacklog.objects.filter(queue_id=queue_id, fairness_key__gt=after).order_by("fairness_key")
@@ -184,7 +172,7 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
 
 
 def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
-    """Yields the groups of a key's claimable tasks, with a few index seeks for each, however many tasks it has."""
+    """Takes a few index seeks for each group, however many tasks it has."""
     sql = (
         f"SELECT lane, handler_ref, tier FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s AND lane = %s AND {}"
@@ -216,14 +204,13 @@ def _correct(tx: Tx, queue_id: str, changes: KeyChanges) -> None:
 
 
 def _clear_has_fairness_keys(tx: Tx, queue_id: str) -> None:
-    """Returns a queue whose tasks with keys have all ended to the plain claim path."""
     _lock_queue(queue_id)  # A submit that has not committed yet marks the queue again when it gets this lock.
     if not _has_unfinished_keys(queue_id):
         Queue.objects.filter(pk=queue_id).update(has_fairness_keys=False)
 
 
 def _has_unfinished_keys(queue_id: str) -> bool:
-    """Whether an unfinished task of the queue has a fairness key. The test `> ""` matches every key, but not NULL."""
+    """The test `> ""` matches every key, but not NULL."""
     return _tasks().filter(queue_id=queue_id, state__in=sorted(UNFINISHED), fairness_key__gt="").exists()
 
 

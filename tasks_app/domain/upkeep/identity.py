@@ -7,7 +7,7 @@ from tasks_app.models.nodes import DatabaseIdentity
 
 
 def database_id() -> str:
-    """Returns the id. The first call chooses it, and any number of nodes may make that call at once."""
+    """The first call chooses the ID. Any number of nodes may make that call at once."""
     run_transaction(lambda tx: create_identity())
     return str(DatabaseIdentity.objects.get().database_id)
 

@@ -15,19 +15,17 @@ PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.02, 2.0
 
 
 class RankWriter:
-    """The periodic job that writes the batches. A queue that keeps failing is skipped for a while."""
-
     def __init__(self) -> None:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> None:
-        """Writes the batches, and then sleeps, so that further changes gather into the next batches."""
+        """Sleeps after a write, so that further changes gather."""
         began = time.monotonic()
         self.write()
         pause_seconds = PAUSE_RATIO * (time.monotonic() - began)
         time.sleep(min(max(pause_seconds, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
         if deferred.unwritten.queue_ids():
-            deferred.unwritten.wakeup.set()  # This event wakes the loop that calls `step`.
+            deferred.unwritten.wakeup.set()
 
     def write(self) -> None:
         for queue_id in deferred.unwritten.queue_ids() - self._failing_queues.skipped():
@@ -41,10 +39,7 @@ class RankWriter:
 
 
 def _write_batch(queue_id: str) -> None:
-    """Stores the queue's unwritten turns and shares, and then forgets them.
-
-    The slots are counted again. Adding this server's changes could count them twice, after another server's recount.
-    """
+    """The slots are counted again. Adding this server's changes could count them twice, after another's recount."""
     batch = deferred.unwritten.of(queue_id)
     changes = KeyChanges()
     changes.queues[queue_id].turns.extend(batch.turns)

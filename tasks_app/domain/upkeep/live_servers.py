@@ -15,10 +15,7 @@ POLL_SECONDS: Final = 0.5
 
 
 def live_servers(report: Callable[[str], object]) -> list[str]:
-    """Returns the name and version of each server that may be running, or nothing if none is.
-
-    A server that was killed has not recorded its stop. So this waits until a heartbeat comes, or all are overdue.
-    """
+    """A killed server has not recorded its stop, so this waits until a heartbeat comes or all are overdue."""
     if Node._meta.db_table not in connection.introspection.table_names():
         return []
     first = latest = _recent_heartbeats()

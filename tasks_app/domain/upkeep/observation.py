@@ -30,16 +30,16 @@ from tasks_app.observability import telemetry
 INTERVAL_SECONDS: Final = 15
 PAUSE_RATIO: Final = 20
 LEASE_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
-QUEUES_MAX: Final = 1000  # the queues that one observation inspects
-QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
+QUEUES_MAX: Final = 1000
+QUEUES_NAMED: Final = 100
 APPLICATIONS_NAMED: Final = 100
 ROWS_MAX: Final = 2_000_000
-STARVING_LOGGED: Final = 20  # the most tiers that are logged as beginning to starve, and as ceasing to
-NAMES_KEPT: Final = 5  # the names in the summary of each kind of item that needs attention
-DRIFT_QUEUES: Final = 20  # the queues whose counters one observation compares with their tasks
+STARVING_LOGGED: Final = 20
+NAMES_KEPT: Final = 5
+DRIFT_QUEUES: Final = 20
 DRIFT_ROWS: Final = 10_000  # longer queues are compared by `orbit_check` alone
 OTHER: Final = "other"
-_ROW: Final = 1  # the primary key of the only row
+_ROW: Final = 1
 
 LATE: Final = "late_applications"  # the applications whose time-based changes are overdue
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
@@ -78,28 +78,23 @@ class Drift:
 
 @dataclass(frozen=True, slots=True)
 class StoredSummary:
-    """The stored form of `AttentionSummary`."""
-
     kind: str
     count: int
     oldest_seconds: float
-    names: Sequence[str] = ()  # the first few
+    names: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """One measurement of the whole system.
-
-    Stored as JSON that nodes of other versions also read, so do not rename its fields, including nested ones.
-    """
+    """Other releases read it as JSON, so do not rename its fields, including nested ones."""
 
     taken_at: int
-    seconds: float  # how long the measurement took
+    seconds: float
     queues: tuple[QueueLoad, ...]
     tiers: tuple[Tier, ...]
     starving: tuple[Tier, ...]
     applications: tuple[ApplicationLoad, ...]
-    needs: tuple[StoredSummary, ...]  # what needs attention, one for each of `ATTENTION_KINDS`
+    needs: tuple[StoredSummary, ...]
     drifts: tuple[Drift, ...]
     drift_after: str  # the ID of the last queue that was compared; "" to begin again with the first
     left_out: int  # number of queues with unfinished tasks that were not inspected, because of `QUEUES_MAX`
@@ -109,7 +104,6 @@ class Observation:
     application_drifts: tuple[Drift, ...] = ()
 
 
-# The fields of `Observation` that are tuples of dataclasses, with the class of their elements.
 _PARTS: Final[dict[str, Any]] = {
     "queues": QueueLoad,
     "tiers": Tier,
@@ -123,7 +117,6 @@ _EMPTY: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None
 
 
 def latest() -> Observation | None:
-    """The last observation of any node; None before the first."""
     text = models.Observation.objects.filter(pk=_ROW).values_list("data", flat=True).first()
     return None if text is None else _parsed(text)
 
@@ -218,7 +211,6 @@ def _observe(before: Observation) -> Observation:
 
 
 def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
-    """Returns the queues to inspect, longest first, and the IDs of the named ones among them."""
     existing = Queue.objects.filter(deleted_at=None)
     named = attention.loads_of(_round_robin(existing)[: min(QUEUES_NAMED, QUEUES_MAX)])
     named_ids = {load.queue_id for load in named}
@@ -245,7 +237,6 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 
 
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
-    """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
     rows_left = ROWS_MAX
     all_tiers: list[Tier] = []
     uncounted: dict[str, int] = {}
@@ -263,7 +254,6 @@ def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, i
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
-    """Adds the counts of delayed and retrying tasks. As in `_tiers`, the short queues are counted first."""
     rows_left = ROWS_MAX
     shortest_first = []
     for queue in reversed(queues):
@@ -276,10 +266,7 @@ def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
 
 
 def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
-    """Returns the named queues, followed by one entry with the sums of all others.
-
-    A queue that is itself named `OTHER` goes into the sum too: a metric series must be unique.
-    """
+    """A queue that is itself named `OTHER` goes into the sum too, because a metric series must be unique."""
     named, rest = [], []
     for queue in queues:
         is_called_other = queue.application == queue.namespace == queue.queue == OTHER
@@ -298,7 +285,6 @@ def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> lis
 
 
 def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
-    """Returns the tiers of the named queues, followed by the sum of the other queues' tiers for each priority."""
     reported_tiers = [tier for tier in tiers if tier.queue_id in named]
     rest = [tier for tier in tiers if tier.queue_id not in named]
     for priority in sorted({tier.priority for tier in rest}, reverse=True):
@@ -311,7 +297,6 @@ def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
 
 
 def _applications() -> tuple[ApplicationLoad, ...]:
-    """Returns the counts of the busiest applications, followed by the sum of all others."""
     busiest = Application.objects.order_by("-running", "-unfinished", "application_id")
     loads = [ApplicationLoad(*row) for row in busiest.values_list("name", "unfinished", "running")]
     named = {load.name: load for load in loads[:APPLICATIONS_NAMED] if load.name != OTHER}
@@ -321,10 +306,7 @@ def _applications() -> tuple[ApplicationLoad, ...]:
 
 
 def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
-    """Compares the counters of the next few queues with their tasks, and returns `drifts` and `drift_after`.
-
-    The drifts that earlier observations found in other queues stay in the result until those queues are compared again.
-    """
+    """Compares the next few queues. The drifts of others stay in the result until they are compared again."""
     # While an old snapshot is open, PostgreSQL keeps the dead rows of ended tasks, and a count would read them all.
     if bookmarks.has_old_snapshot:
         return before.drifts, before.drift_after
@@ -340,7 +322,6 @@ def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
 
 
 def _application_drifts() -> tuple[Drift, ...]:
-    """Returns the applications whose counters differ from the sum of their queues' counters."""
     of_queues = "SELECT COALESCE(SUM(q.{0}), 0) FROM orbit_queue q WHERE q.application_id = a.application_id"
     differences = ", ".join(f"a.{name} - ({of_queues.format(name)})" for name in ("unfinished", "running"))
     with reading() as tx:  # A count part adds the same to its queue and its application, so parts are left out.

@@ -77,14 +77,12 @@ def _require_no_strict_settings(namespace_id: str) -> None:
 
 
 def _reorder(tx: Tx, queue_id: str, policy: Policy) -> None:
-    """Rewrites the dispatch order of the queue's unfinished tasks, and the backlog rows that depend on it."""
     order = {"tier": -F("priority")} if policy is Policy.STRICT else {"tier": 0, "priority": Greatest("priority", 0)}
     tasks = using_index(Task.objects.all(), "task_to_claim").filter(queue_id=queue_id, state__in=sorted(UNFINISHED))
     # A task with priority 0 has tier 0 under both policies, so it needs no change.
     task_ids = list(tasks.exclude(priority=0).values_list("pk", flat=True))
     for start in range(0, len(task_ids), ROWS_PER_STATEMENT):
         Task.objects.filter(pk__in=task_ids[start : start + ROWS_PER_STATEMENT]).update(**order)
-    # The tiers have changed, so the rows of the fairness keys are built again from the tasks.
     keys = sorted(set(KeyBacklog.objects.filter(queue_id=queue_id).values_list("fairness_key", flat=True)))
     for start in range(0, len(keys), ROWS_PER_STATEMENT):
         backlogs.refresh(tx, queue_id, keys[start : start + ROWS_PER_STATEMENT])

@@ -21,7 +21,7 @@ from tasks_app.states import EVENTS_WITHOUT_REVISION, AttemptState, EventType, L
 
 
 class _TaskAttempt(NamedTuple):
-    """A task joined with one of its attempts. If it has none, `attempt_id` and the columns after it are NULL."""
+    """Without an attempt, `attempt_id` and the columns after it are NULL."""
 
     task_id: str
     task_state: str
@@ -36,7 +36,6 @@ class _TaskAttempt(NamedTuple):
 
 
 def attempts() -> Iterator[Finding]:
-    """Checks that only RUNNING tasks have a live attempt, attempts match starts, and fencing tokens increase."""
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.fencing_token, t.restored_at, t.attempt_id, a.attempt_id, a.number,"
         " a.fencing_token, a.state FROM orbit_task t LEFT JOIN orbit_attempt a ON a.task_id = t.task_id"
@@ -65,10 +64,6 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 
 
 def leases() -> Iterator[Finding]:
-    """Checks that no two tasks share an attempt, and that leases end in time.
-
-    A lease must end by its attempt's timeout and the grace period, unless the task keeps its place while its code runs.
-    """
     rows = walk(
         f"SELECT {TASK_COLUMNS},"
         " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
@@ -85,7 +80,6 @@ def leases() -> Iterator[Finding]:
 
 
 def ownership() -> Iterator[Finding]:
-    """Checks that a task's queue, handler and resource key are in its namespace, and that replay links are mutual."""
     rows = walk(
         "SELECT t.task_id, n.application_id, t.application_id, q.namespace_id, t.namespace_id, q.application_id,"
         " t.application_id, h.namespace_id, t.namespace_id, k.namespace_id,"
@@ -113,10 +107,7 @@ def ownership() -> Iterator[Finding]:
 
 
 def debounce() -> Iterator[Finding]:
-    """Checks that a replaced task is canceled, never started, and was replaced by a task of its queue and handler.
-
-    The exception is an UNKNOWN task that a newer call has passed. It has started, and may still be UNKNOWN.
-    """
+    """A replaced task must be canceled and never started, unless it was UNKNOWN and a newer call has passed it."""
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.superseded_by,"
         " CASE WHEN s.queue_id <> t.queue_id OR sh.handler <> h.handler THEN 1 ELSE 0 END,"
@@ -136,10 +127,7 @@ def debounce() -> Iterator[Finding]:
 
 
 def revisions() -> Iterator[Finding]:
-    """Checks that a task at revision N has exactly one event for each revision from 1 to N.
-
-    It skips the tasks that are so old that retention may have deleted some of their events.
-    """
+    """Skips the tasks whose events retention may have deleted."""
     oldest = cutoff_of(settings.ORBIT.retain_events_days)
     rows = walk(
         "SELECT t.task_id, t.revision, COUNT(e.event_id), COUNT(DISTINCT e.revision), MIN(e.revision),"
@@ -159,7 +147,6 @@ def revisions() -> Iterator[Finding]:
 
 
 def receipts() -> Iterator[Finding]:
-    """Checks that each receipt has its task, ACCEPTED event and audit entry, unless retention may have deleted them."""
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
     audit_from = submissions_audited_from()
@@ -192,9 +179,7 @@ def receipts() -> Iterator[Finding]:
 def lanes() -> Iterator[Finding]:
     """Checks that only the first waiting tasks of a resource key are claimable, one for each free permit.
 
-    It is a fault if tasks are blocked (HELD) while a free permit has no claimable task, unless the key's `recheck_at`
-    says that maintenance will sort them again. A claimable task without a permit is harmless: the claim detects it when
-    it locks the key, and blocks the task. A key's tasks are checked separately for each queue and handler.
+    A claimable task without a permit is harmless, because the claim blocks it when it locks the key.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
@@ -241,10 +226,7 @@ class _Waiter(NamedTuple):
 
 
 def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
-    """Describes the fault if a blocked task of the key comes before a claimable one.
-
-    One statement reads both, from one snapshot. It is no fault if a recheck of the key is scheduled.
-    """
+    """One statement reads the last claimable task and the first blocked one, so that both are from one snapshot."""
     select = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
         " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref WHERE t.resource_ref = %s AND t.state = 'READY'"
@@ -265,7 +247,6 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
 
 
 def feed() -> Iterator[Finding]:
-    """Checks that each namespace has a row with its event feed's last position, and that no event is beyond that."""
     with reading() as tx:
         rows = tx.rows(
             "SELECT n.namespace_id, h.position, (SELECT MAX(e.position) FROM orbit_event e"
@@ -284,7 +265,6 @@ def feed() -> Iterator[Finding]:
 
 
 def register_checks() -> None:
-    """Registers the checks under their names. The command `orbit_check` calls this when it is imported."""
     for check in (attempts, leases, ownership, debounce, revisions, receipts, lanes, feed):
         register(check.__name__, check)
     register("sequences", sequences.check)

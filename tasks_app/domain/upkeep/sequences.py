@@ -18,7 +18,6 @@ _WITH_HEAD: Final = "LEFT JOIN orbit_task t ON t.task_id = s.head_id"
 
 
 def check() -> Iterator[Finding]:
-    """Checks that the right tasks have places, that only heads can run, and that no sequence waits for nothing."""
     yield from _check_tasks()
     yield from _check_heads()
 
@@ -36,7 +35,7 @@ def _check_tasks() -> Iterator[Finding]:
         if task_id == head_id and recheck_at is not None:
             # A head can keep its place after it has ended, while its code still runs. The recheck will remove it.
             continue
-        has_place = head_id is not None  # The query reaches the sequence only through the task's place.
+        has_place = head_id is not None
         if bool(needs_place) != has_place:
             text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
             yield Finding("sequences", f"task {task_id}", text)

@@ -33,7 +33,7 @@ def find_answer(
     with_traceback: bool,
     publisher: ChildPublisher | None = None,
 ) -> Answer:
-    """Call the reconcile function in this thread. Never raises."""
+    """Never raises."""
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
     context = Context(
@@ -71,7 +71,7 @@ def _find_answer(
 
 
 def wait_in_lasting_loop(awaitable: Awaitable[object], task: OfferedTask) -> object:
-    """Await `awaitable` in the event loop of async Django tasks. The async ORM uses this thread's connections."""
+    """The async ORM uses this thread's connections."""
 
     async def call() -> object:
         return await awaitable
@@ -82,7 +82,6 @@ def wait_in_lasting_loop(awaitable: Awaitable[object], task: OfferedTask) -> obj
 
 
 def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context) -> Callable[[], object]:
-    """Return the reconcile function of the step, or else of the handler, with its arguments. Raises ConfigError."""
     if inquiry.call is not None:
         return recorded_call(inquiry.call)
     reconciler = None if handler is None else handler.reconciler

@@ -15,12 +15,12 @@ from orbit_sdk.errors import OrbitError
 Job = Callable[[threading.Event], None]
 
 _log = logging.getLogger("orbit_sdk.worker")
-RESTART_SECONDS = 1.0  # It doubles with each crash in a row.
+RESTART_SECONDS = 1.0
 CRASHES_MAX = 5
-STABLE_SECONDS = 60.0  # A job that has run for this long has recovered from its crashes.
+STABLE_SECONDS = 60.0
 HANG_SECONDS = 600.0  # Far more than a request takes to time out, so that an outage is not mistaken for a hang.
-WATCH_SECONDS = 10.0  # between two searches for hanging jobs
-REMIND_SECONDS = 1.0  # between two calls of `on_failure`
+WATCH_SECONDS = 10.0
+REMIND_SECONDS = 1.0
 
 
 class JobFailed(Exception):
@@ -31,10 +31,9 @@ class JobFailed(Exception):
 def in_background(
     *jobs: Job, join_seconds: float | None = None, on_failure: Callable[[], None] = lambda: None
 ) -> Iterator[None]:
-    """Run `jobs` in threads for the duration of the block. Afterwards, wait up to `join_seconds` for each.
+    """Run `jobs` in threads during the block, and restart those that crash.
 
-    A job that crashes is restarted. If one keeps crashing, hangs or raises JobFailed, another thread calls `on_failure`
-    until the block ends. The block then raises OrbitError.
+    If one keeps crashing, hangs or raises JobFailed, `on_failure` is called until the block ends and raises OrbitError.
     """
     ended = threading.Event()
     changed = threading.Event()
@@ -60,7 +59,7 @@ def in_background(
 
 
 class _WatchedEvent(threading.Event):
-    """The event that tells a job to stop. It measures how long the job has neither checked it nor waited for it."""
+    """The event that stops a job. It measures how long the job has not looked at it."""
 
     # `_watch` adds to this. Unlike a clock, it leaves out time during which the whole process is frozen.
     unchecked_seconds = 0.0
@@ -70,7 +69,7 @@ class _WatchedEvent(threading.Event):
         return super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        self.unchecked_seconds = -math.inf  # A job that waits here does not hang, however long it waits.
+        self.unchecked_seconds = -math.inf
         try:
             return super().wait(timeout)
         finally:
@@ -116,10 +115,7 @@ class _Runner(threading.Thread):
 def _watch(
     runners: Sequence[_Runner], changed: threading.Event, ended: threading.Event, on_failure: Callable[[], None]
 ) -> None:
-    """Wait until a job fails or hangs, and then call `on_failure` repeatedly until the block has ended.
-
-    `changed` is set when a job has failed or the block has ended, and `ended` only in the second case.
-    """
+    """Wait until a job fails or hangs, and then call `on_failure` until the block has ended."""
     while not (changed.wait(WATCH_SECONDS) and ended.is_set()):
         for runner in runners:
             runner.stopping.unchecked_seconds += WATCH_SECONDS

@@ -1,4 +1,4 @@
-"""The worker's side of one child process: starting it, supervising its job, and ending it."""
+"""The worker's side of one child."""
 
 import multiprocessing
 import os
@@ -27,8 +27,6 @@ _STATUS_SECONDS = 5.0
 
 
 class Process(Protocol):
-    """What a spawned process and one forked from the template have in common."""
-
     @property
     def pid(self) -> int | None: ...
 
@@ -58,11 +56,11 @@ class NotStarted(Exception):
 
 
 class Child:
-    """One child process and the pipe to it. Creating it starts the process, and raises NotStarted if that fails."""
+    """Creating it starts the process, or raises NotStarted."""
 
     def __init__(self, start: StartProcess, target: Target, index: int) -> None:
         self.index = index
-        self.is_spent = False  # It has reached a limit or was killed, and takes no further job.
+        self.is_spent = False  # It takes no further job.
         self._is_killed = False
         try:
             self._pipe, child_end = Pipe()
@@ -74,7 +72,6 @@ class Child:
         self.pid = self._process.pid or 0
 
     def wait_ready(self, seconds_max: float) -> None:
-        """Wait until the child has loaded the program. Raises NotStarted."""
         try:
             if not self._pipe.poll(seconds_max):
                 raise NotStarted(f"it was not ready within {seconds_max:g} s")
@@ -98,11 +95,7 @@ class Child:
         credentials: Callable[[], Credentials],
         on_outcome: Callable[[Outcome], None],
     ) -> Report:
-        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone.
-
-        The child is killed if it outlasts its timeout, if its overseer says so, or soon after its lease is lost. An
-        attempt that `outlives_lease` may continue without one, until the server says that it must stop.
-        """
+        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None
         sent_status = (sent_cancel_reason, job.lease_ends_at, job.credentials)
@@ -152,10 +145,7 @@ class Child:
         raise EOFError("it did not stop after its lease was lost")
 
     def _kill_for_overseer(self) -> None:
-        """Kill the child at its overseer's request.
-
-        Raises EOFError if the task's function returned just before the kill, which voids the overseer's report.
-        """
+        """Raises EOFError if the task's function returned just before the kill, which voids the overseer's report."""
         self.kill()
         self._process.join(_STATUS_SECONDS)
         if any(isinstance(message, SetOverseer) for message in self._last_messages()):
@@ -167,16 +157,15 @@ class Child:
                 yield self._pipe.recv()
 
     def ask_to_exit(self) -> None:
-        with suppress(OSError):  # It has died already.
+        with suppress(OSError):
             self._pipe.send(None)
 
     def end(self, *, timeout: float = 1.0, spares_descendants: bool = False) -> None:
-        """Wait for the child's exit, and kill it if that takes too long.
-
-        The processes that its handlers started are killed too, unless `spares_descendants` is set and it exits cleanly.
+        """Wait for the exit, and then kill the process group, unless `spares_descendants` is set and the exit was
+        clean.
         """
         deadline = elapsed() + timeout
-        with suppress(OSError):  # It was ended before.
+        with suppress(OSError):
             # The pipe becomes readable when the child exits. Unlike `join`, this works even if the template has died.
             self._pipe.poll(timeout)
         self._pipe.close()
@@ -186,7 +175,6 @@ class Child:
             self._process.join(_STATUS_SECONDS)
 
     def kill(self) -> None:
-        """Kill the child and the processes that its handlers started."""
         if self._is_killed:  # its id may belong to another process by now
             return
         self._is_killed = self.is_spent = True

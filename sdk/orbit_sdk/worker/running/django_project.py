@@ -11,14 +11,13 @@ def load_django_project() -> None:
 
 
 def close_before_fork() -> None:
-    """Close what two processes must not share."""
     import_module("django.db").connections.close_all()
     close_pools()
     import_module("django.core.cache").close_caches()
 
 
 def close_pools() -> None:
-    """Close the process's pools, with their connections and threads. The next query opens a new one."""
+    """Close the pools' connections and threads. The next query opens a new pool."""
     connections = import_module("django.db").connections
     for alias, database in connections.settings.items():
         if database["OPTIONS"].get("pool") and (close := getattr(connections[alias], "close_pool", None)):

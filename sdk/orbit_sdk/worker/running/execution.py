@@ -27,20 +27,14 @@ OnOutcome = Callable[[KnownOutcome, bool], object]  # The flag says that a proje
 def execute(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
-    """Run a handler in this thread. Never raises, not even for SystemExit: a handler must not end its worker.
-
-    `on_outcome` is called once, before the observers of the outcome run. What the handler sets in context variables,
-    such as Django's active language and time zone, ends with it.
-    """
+    """Run a handler in this thread, with its own context variables. Never raises, not even for SystemExit."""
     ending = _Ending(context, with_traceback, on_outcome)
     return contextvars.copy_context().run(_execute, handler, context, ending)
 
 
 def _execute(handler: Handler, context: Context, ending: _Ending) -> Report:
     writer.set(context._write_log)
-    # The client needs the attempt, to mark its submissions as possible repeats if Orbit was restored from a backup.
     attempt_scope.begin(context.fencing_token, context.task.origin)
-    # The client logs a warning through this if the handler occupies its slot while it waits for another task.
     slot_waits.begin(context.task.handler, context.log.warning)
     _ending.set(ending)
     if context._steps is not None:
@@ -62,7 +56,7 @@ def _execute(handler: Handler, context: Context, ending: _Ending) -> Report:
 async def execute_coroutine(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
-    """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
+    """A cancellation that Orbit asked for is CANCELED, and any other is a failure."""
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -85,10 +79,7 @@ async def execute_coroutine(
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:
-    """Announce the running handler's result early, as a Django task does before it sends `task_finished`.
-
-    `has_receivers` makes the worker wait longer for that signal's receivers, which may block.
-    """
+    """Announce the running handler's result early, as a Django task does before it sends `task_finished`."""
     ending = _ending.get()
     if ending is not None:
         ending.announce(partial(outcomes.report_of_result, result), has_receivers)
@@ -106,7 +97,7 @@ class _Ending:
 
     context: Context
     with_traceback: bool
-    on_outcome: OnOutcome | None  # None once it has been called
+    on_outcome: OnOutcome | None
     # The exception that a caller without a worker, such as a test, is handling. Its variables must not be freed.
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
@@ -156,7 +147,6 @@ def _log_error(error: BaseException, context: Context) -> None:
 
 
 def _exception_to_report(error: BaseException) -> BaseException:
-    """Choose the exception to report from a group, as a TaskGroup raises."""
     leaves = _leaves(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):

@@ -33,21 +33,17 @@ class ThreadPool:
         self._usable = 0  # threads that are neither stuck nor about to end
 
     def submit(self, job: Callable[[], None], *, busy: int) -> None:
-        """Run `job` in a thread; `busy` jobs, this one included, are not done yet. Called by one thread only.
-
-        Raises RuntimeError if a thread is needed and the system refuses one.
-        """
+        """`busy` counts the unfinished jobs, including this one. Call it from one thread only. Raises RuntimeError."""
         if self._usable < min(busy, self._size):
             self._start_thread()
         self._assign(job)
 
     def replace_stuck(self) -> None:
-        """Start a thread in place of one whose job does not end. Raises RuntimeError."""
         self._usable -= 1
         self._start_thread()
 
     def retire_one(self) -> None:
-        """End one thread, because a replaced one is available again. `_usable` stays the same."""
+        """End one thread, because a replaced one is available again."""
         self._assign(None)
 
     def _start_thread(self) -> None:
@@ -78,7 +74,6 @@ class ThreadPool:
             del job  # An idle thread must not keep its last task in memory.
 
     def stop(self, *, timeout: float) -> None:
-        """End idle threads, and abandon those that are still busy after `timeout` seconds."""
         for _ in self._threads:
             self._assign(None)
         deadline = time.monotonic() + timeout
@@ -87,7 +82,7 @@ class ThreadPool:
 
 
 class CoroutineLoop:
-    """An event loop in a daemon thread, started on demand. A coroutine that blocks it delays no lease renewal."""
+    """A separate event loop, so that a coroutine that blocks it delays no lease renewal."""
 
     def __init__(self, *, name: str) -> None:
         self._name = name
@@ -99,7 +94,7 @@ class CoroutineLoop:
         self._probed_at: float | None = None
 
     def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run `coroutine`, which must not raise, under `key`. Raises RuntimeError if the loop cannot start."""
+        """`coroutine` must not raise. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
             loop.set_default_executor(TrackingExecutor())
@@ -109,7 +104,6 @@ class CoroutineLoop:
         self._loop.call_soon_threadsafe(self._start, key)
 
     def withdraw(self, key: str) -> bool:
-        """Discard a coroutine unless it has begun, and return whether it was discarded."""
         coroutine = self._waiting.pop(key, None)
         if coroutine is None:
             return False
@@ -121,7 +115,7 @@ class CoroutineLoop:
             self._loop.call_soon_threadsafe(self._cancel, key)
 
     def blocked_seconds(self, now: float) -> float:
-        """Return for how long the loop has not run a callback. Call it regularly, because it sends the probes."""
+        """Call it regularly, because it sends the probes."""
         probed_at = self._probed_at  # Read once, because the loop's thread resets it.
         if probed_at is not None:
             return now - probed_at
@@ -134,7 +128,6 @@ class CoroutineLoop:
         self._probed_at = None
 
     def stop(self) -> None:
-        """End the loop; coroutines that still run are abandoned."""
         if self._loop is not None:
             self._stopped = True
             self._loop.call_soon_threadsafe(self._loop.stop)

@@ -12,10 +12,7 @@ from types import FrameType
 
 
 def release_locals(*errors: BaseException, keep: BaseException | None = None) -> None:
-    """Clear the finished frames of these exceptions and of their causes. Their tracebacks can still be printed.
-
-    `keep` is an exception that the caller is still handling. It is left alone, even if it is among the causes.
-    """
+    """Clear the finished frames of these exceptions and their causes, except `keep`, which is still being handled."""
     unvisited: list[BaseException | None] = list(errors)
     seen = {id(keep)}
     cleared: set[FrameType] = set()

@@ -26,7 +26,7 @@ CALLS_PER_HANDLER_MAX = 16
 
 
 class InquiryThreads:
-    """Runs inquiries, and calls `on_answer` when an answer is ready. It belongs to the connection's loop."""
+    """It belongs to the connection's loop."""
 
     def __init__(
         self,

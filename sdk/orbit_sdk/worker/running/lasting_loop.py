@@ -1,13 +1,8 @@
 """Runs the coroutines of attempts that have a thread, such as async Django tasks, in one event loop per process.
 
-A module-level client, such as an HTTP client, binds its network connections to a loop. If each attempt had a new loop,
-the client would break in the second attempt. So attempts share one loop, which lasts as long as the process.
-
-But a task that blocks the shared loop delays all the others. A watching thread probes the loop, and charges delays to
-the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt, unless it keeps
+Attempts share the loop, because a module-level client binds its connections to one. A thread charges delays of the loop
+to the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt, unless it keeps
 sockets open in the shared one.
-
-"Task" alone means an Orbit task, and `name` is its handler's name.
 """
 
 import asyncio
@@ -34,7 +29,7 @@ from orbit_sdk.worker.running.thread_calls import TrackingExecutor
 T = TypeVar("T")
 Call = Callable[[], Coroutine[Any, Any, T]]
 
-BLOCKING_SECONDS = 1.0  # A task counts as blocking after this long, in one attempt or in consecutive ones.
+BLOCKING_SECONDS = 1.0  # in one attempt or in consecutive ones
 WAIT_SECONDS_MAX = 10.0  # for a blocked loop, before an attempt starts in a new one
 _SAMPLE_SECONDS = 0.05
 _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the worker's concurrency
@@ -42,8 +37,8 @@ _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the
 
 @dataclass
 class _History:
-    blocked_seconds: float = 0.0  # summed over consecutive attempts that have blocked the loop
-    is_blocking: bool = False  # This is never reset.
+    blocked_seconds: float = 0.0
+    is_blocking: bool = False
     keeps_connections: bool = False  # An attempt has left a socket open, which is bound to the shared loop.
 
 
@@ -52,7 +47,7 @@ class _Run:
     name: str
     has_blocked: bool = False
     sockets: dict[int, int | None] = field(default_factory=dict)  # the inode of each socket it used, by descriptor
-    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # the asyncio tasks to cancel when the attempt ends
+    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)
 
     def has_connections(self) -> bool:
         return any(_inode(descriptor) == inode for descriptor, inode in self.sockets.copy().items())
@@ -76,7 +71,7 @@ class _LastingLoop:
         self._runs: set[_Run] = set()
         self._owners: dict[asyncio.Task[Any] | None, _Run] = {}
         self._needs_watching = threading.Event()
-        self._blocked_seconds = 0.0  # for how long the loop has not answered the current probe
+        self._blocked_seconds = 0.0
 
     def _after_fork(self) -> None:
         self._inherited += [self._loop, self._owners]  # Finalizing them would run the parent's cleanup code.
@@ -101,7 +96,6 @@ class _LastingLoop:
         return result
 
     def held_up_seconds(self) -> float:
-        """Return for how long one attempt has been blocking others in the loop, or 0 if it is alone there."""
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
 
     # -- In the attempt's thread
@@ -232,7 +226,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 def _inode(descriptor: int) -> int | None:
-    """Return the inode, which tells a socket from a later one with the same descriptor, or None if it is closed."""
+    """The inode tells a socket from a later one with the same descriptor."""
     try:
         return os.fstat(descriptor).st_ino
     except OSError:

@@ -7,7 +7,7 @@ from orbit_sdk.worker.running.execution import KnownOutcome
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 
-WAIT_SECONDS = 1.0  # How long an outcome waits for its observers.
+WAIT_SECONDS = 1.0
 # The manual promises that a project's signal receivers run before the report, so an outcome waits longer for them.
 RECEIVERS_SECONDS = 30.0
 REPORT_SECONDS = 3.0  # An outcome stops waiting this long before its lease or the drain ends.
@@ -15,10 +15,7 @@ HANG_SECONDS = 60.0  # Observers that still run this long after the report are n
 
 
 class LingeringAttempts:
-    """Decides when an outcome stops waiting for its observers. Its length is the number of lingering attempts.
-
-    Except for `note_outcome`, it is used in the connection's event loop only.
-    """
+    """Except for `note_outcome`, it is used only in the connection's loop."""
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
@@ -35,7 +32,6 @@ class LingeringAttempts:
         self._known.setdefault(attempt, (due_at, outcome))
 
     def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:
-        """Return the outcomes that must be reported now, and count them as reported."""
         due = []
         for attempt, (due_at, outcome) in self._known.copy().items():
             latest = min(attempt.lease_ends_at, drain_ends_at) - REPORT_SECONDS
@@ -45,7 +41,7 @@ class LingeringAttempts:
         return due
 
     def ended(self, attempt: Attempt) -> bool:
-        """Forget an attempt. Returns whether its outcome is already reported."""
+        """Return whether the outcome is already reported."""
         self._known.pop(attempt, None)
         return self._reported_at.pop(attempt, None) is not None
 

@@ -17,10 +17,9 @@ class SetOverseer:
     overseer: Overseer | None
 
 
-# A child sets this for each job.
 to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_worker", default=lambda message: None)
 
 
 def set_overseer(overseer: Overseer | None) -> None:
-    """Replace the overseer of the running attempt. The earlier one's report is void once this has returned."""
+    """The earlier overseer's report is void once this has returned."""
     to_worker.get()(SetOverseer(overseer))

@@ -1,7 +1,6 @@
-"""Keeps the children. A thread of the worker supervises each busy one.
+"""Keeps the children. Starting, supervising and ending each one happens in a thread.
 
-Starting and ending a child is slow, so both happen in a thread of their own. A child whose index is below the pool's
-`size` has a successor with the same index when it ends. Any other child was started on demand.
+A child whose index is below the pool's `size` has a successor when it ends. Any other was started on demand.
 """
 
 import enum
@@ -26,7 +25,7 @@ from orbit_sdk.worker.session.lease_clock import elapsed
 
 START_SECONDS_MAX = 60.0  # for a spawned process to import the program
 SET_UP_SECONDS_MAX = 600.0  # for one that also runs the project's hooks, which may load a large model
-CHECK_SECONDS = 1.0  # between two searches for idle children that have died
+CHECK_SECONDS = 1.0
 
 
 class Loss(enum.Enum):
@@ -36,7 +35,7 @@ class Loss(enum.Enum):
 
 
 def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
-    """Return the report for an attempt whose child gave none. With None, the attempt's lease expires instead."""
+    """With None, the attempt's lease expires instead."""
     if loss is Loss.NOT_STARTED:
         return failure("PROCESS_NOT_STARTED", message, retryable=True)
     if context.cancel_reason == "LEASE_LOST":  # The child's death is the consequence, not the cause.
@@ -46,8 +45,6 @@ def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
 
 @dataclass(frozen=True)
 class PoolOptions:
-    """How a pool starts and uses its children."""
-
     start: StartProcess
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
     routine: Routine = Routine()
@@ -56,15 +53,14 @@ class PoolOptions:
 
 class Pool:
     def __init__(self, options: PoolOptions, credentials: Credentials, on_started: Callable[[], None]) -> None:
-        self._on_started = on_started  # called in any thread, when a child is ready or has failed to start
+        self._on_started = on_started
         self.credentials = credentials  # replaced after a rotation; children get them with their next message
         self._options = options
         self._lock = threading.RLock()
         self._children: dict[int, Child | None] = {}  # by index; None while it is being started
-        # The children without a job. The future of one that is still starting is not done yet.
         self._idle: list[Future[Child]] = []
         self._busy: set[Child] = set()
-        self._replacing: list[threading.Thread] = []  # the threads that are ending or starting a child
+        self._replacing: list[threading.Thread] = []
         self._is_closed = False
         self._check_at = 0.0
 
@@ -133,7 +129,7 @@ class Pool:
 
     @property
     def unready(self) -> int:
-        """The number of children that are starting, and for which no task waits. Their slots get no task yet."""
+        """The number of starting children for which no task waits. Their slots get no task yet."""
         with self._lock:
             return sum(not future.done() for future in self._idle)
 
@@ -142,7 +138,6 @@ class Pool:
             return [child.pid for child in self._children.values() if child is not None]
 
     def interrupt(self) -> None:
-        """Kill the busy children, and run no further job."""
         with self._lock:
             self._is_closed = True
             for child in self._busy:
@@ -166,7 +161,6 @@ class Pool:
                 remaining.kill()
 
     def _take(self) -> Child:
-        """Return a ready child, waiting for one if necessary, and count it as busy. Raises NotStarted."""
         while True:
             with self._lock:
                 # The child that ran last has its pages in the cache, and perhaps a connection.
@@ -174,7 +168,6 @@ class Pool:
                 if future is None:
                     future = self._starting_child()
                 self._idle.remove(future)
-            # A child that has only just started is not checked for having died while idle.
             is_new = not future.done()
             child = future.result()
             with self._lock:
@@ -205,10 +198,7 @@ class Pool:
                 self._idle.append(future)
 
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
-        """In another thread, end `old` and start the next child with that index. The caller holds the lock.
-
-        The returned future stands for the new child. It is unused if `old` was started on demand, and has no successor.
-        """
+        """In another thread, end `old` and start its successor, if it has one. The caller holds the lock."""
         future: Future[Child] = Future()
         future.add_done_callback(lambda _: self._on_started())
         needs_successor = old is None or index < self._options.size
@@ -229,7 +219,6 @@ class Pool:
         return future
 
     def _renew(self, index: int, old: Child | None, future: Future[Child] | None) -> None:
-        """Do the work of `_replace`, in its thread. Without a `future`, or if no child starts, the index is freed."""
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)
@@ -247,7 +236,6 @@ class Pool:
             self._idle = [other for other in self._idle if other is not future]
 
     def _start(self, index: int) -> Child:
-        """Start a child and wait until it is ready. Raises NotStarted."""
         with self._lock:
             self._children[index] = None
             self._require_open()

@@ -47,7 +47,7 @@ from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
-PROGRESS_SECONDS = 0.2  # between two progress messages
+PROGRESS_SECONDS = 0.2
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 FROZEN_SECONDS = 10.0  # A worker that is silent for this long after a lease has expired counts as frozen.
 EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
@@ -115,18 +115,13 @@ class PreparedCall:
 
 
 def is_spawned_child() -> bool:
-    """Whether this is a spawned child that still imports the main program, in which no worker must start."""
     return is_importing_main_module()
 
 
 def serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
-    """Run jobs until the worker asks this child to exit.
-
-    Return True if the worker stops, and False if the child is being replaced. That decides which exit handlers run.
-    """
+    """Run jobs until asked to exit. Return False if the child is being replaced, and True if the worker stops."""
     inherit_json_output()
     _separate_from_worker(pipe)
-    # Processes that handlers fork must not inherit this child's signal handlers, pipe or database connections.
     with guarded_forks(in_main_thread=True):
         runner = _JobRunner(pipe, credentials, routine or Routine())
         runner.run(index)
@@ -138,7 +133,7 @@ def _separate_from_worker(pipe: Connection) -> None:
         # Not SIG_IGN, which programs that a handler starts would inherit.
         signal.signal(number, lambda number, frame: None)
     if sys.platform != "win32":
-        leave_terminal()  # Handlers must not wait for input from the worker's terminal.
+        leave_terminal()
         os.setpgid(0, 0)
         os.set_inheritable(pipe.fileno(), False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
@@ -156,8 +151,6 @@ def _exit_with_descendants() -> NoReturn:
 
 
 class _JobRunner:
-    """The child's side: its main thread runs one job at a time, another thread listens to the worker."""
-
     def __init__(self, pipe: Connection, credentials: Credentials, routine: Routine) -> None:
         self.is_replaced = False
         self._pipe = pipe
@@ -215,7 +208,6 @@ class _JobRunner:
             self._pipe.send(Outcome(outcome(), has_receivers))
 
     def _send(self, job: Job | None, message: object) -> None:
-        """Send a message if `job` is still the running one. With None, send it only if no job runs."""
         with self._lock:
             if job is self._running:  # a thread that outlives its handler must not write to the next attempt
                 self._pipe.send(message)

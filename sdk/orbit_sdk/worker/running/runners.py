@@ -51,7 +51,6 @@ class ProcessPools:
         return [pid for pool in self for pid in pool.pids()]
 
     def prepare(self) -> list[Future[Any]]:
-        """Begin to start the processes that should be ready before the first task."""
         return [self._template.prepare(), *(child for pool in self for child in pool.fill())]
 
     def stop(self) -> None:
@@ -61,10 +60,7 @@ class ProcessPools:
 
 
 class Runners:
-    """Starts the handlers of a worker's attempts.
-
-    It calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread.
-    """
+    """Calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread."""
 
     def __init__(
         self,
@@ -84,7 +80,6 @@ class Runners:
         self._on_end = on_end
 
     def submit(self, attempt: Attempt, handler: Handler, context: Context, *, busy: int) -> None:
-        """Start a handler without waiting for it. `busy` attempts are running, including this one."""
         try:
             if handler.run_in is RunIn.COROUTINE:
                 self.coroutines.submit(attempt.attempt_id, self._run_coroutine(attempt, handler, context))
@@ -95,7 +90,6 @@ class Runners:
             self._on_end(attempt, Report("FAILED", code="THREAD_NOT_STARTED", message=message))
 
     def withdraw(self, attempt: Attempt) -> None:
-        """Return a task to its queue if it is a coroutine that has not begun."""
         if self.coroutines.withdraw(attempt.attempt_id):
             # A wait until a time that has passed queues the task again, and uses none of its retries.
             until = format_instant(OfferedTask(attempt.task).available_at)

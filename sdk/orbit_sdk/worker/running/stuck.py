@@ -9,7 +9,7 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS
 
 GRACE_SECONDS = 5.0
-AFTER_TIMEOUT_SECONDS = 60.0  # A stuck handler is hopeless this long after its hard deadline.
+AFTER_TIMEOUT_SECONDS = 60.0
 # A deadline says nothing about how long the function takes, and it may have started just before it.
 AFTER_DEADLINE_SECONDS = 600.0
 
@@ -38,7 +38,7 @@ class StuckHandlers:
             self._watched.setdefault(attempt, None)
 
     def ended(self, attempt: Attempt) -> bool:
-        """Forget an attempt whose handler has returned or raised. Returns whether it was stuck."""
+        """Return whether the attempt was stuck."""
         self._watched.pop(attempt, None)
         was_stuck = attempt in self._stuck
         self._stuck.discard(attempt)
@@ -53,9 +53,8 @@ class StuckHandlers:
         return None
 
     def newly_stuck(self, now: float) -> list[Attempt]:
-        """Return the attempts whose grace period has ended since the last call, and count them as stuck.
-
-        A lease that expired only by the worker's clock does not count: the server may still accept the result.
+        """A lease that expired only by the worker's clock does not count, because the server may still accept the
+        result.
         """
         found = []
         for attempt, ended_at in list(self._watched.items()):

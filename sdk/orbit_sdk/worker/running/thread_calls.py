@@ -21,7 +21,6 @@ _running_calls: ContextVar[set[Future[Any]] | None] = ContextVar("orbit_thread_c
 
 @asynccontextmanager
 async def awaiting_thread_calls(context: Context) -> AsyncIterator[None]:
-    """If the attempt excludes other tasks and is cancelled, end the block only after its calls in threads."""
     excludes_others = context.task.exclusive or context.task.sequence_key is not None
     calls: set[Future[Any]] = set()
     reset_token = _running_calls.set(calls if excludes_others else None)
@@ -36,7 +35,7 @@ async def awaiting_thread_calls(context: Context) -> AsyncIterator[None]:
 
 
 class TrackingExecutor(ResettingExecutor):
-    """The default executor of the event loops in which attempts run. It notes which attempt makes each call."""
+    """The event loops' default executor, which notes the attempt that makes each call."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future = super().submit(function, *args, **kwargs)

@@ -1,8 +1,4 @@
-"""Notices code that blocks in a worker, and decides how the worker recovers.
-
-Python cannot end a thread that blocks, so the worker works around it, and has its process replaced when there are too
-many. `check` looks for attempts that linger, for stuck handlers, and for a coroutine that blocks the `CoroutineLoop`.
-"""
+"""Notices code that blocks. Python cannot end its thread, so the process is replaced when there are too many."""
 
 import math
 from collections.abc import Callable
@@ -19,7 +15,7 @@ from orbit_sdk.worker.stopping.draining import Shutdown
 
 
 class BlockageMonitor:
-    """Checks one worker for code that blocks. It is used in the connection's event loop only."""
+    """It is used only in the connection's loop."""
 
     def __init__(
         self,
@@ -46,7 +42,7 @@ class BlockageMonitor:
             self._check_cancelled_handlers(now)
 
     def report_stall(self) -> None:
-        """Log the running handlers if the connection's loop has paused for long enough to miss a lease renewal."""
+        """Log the running handlers if the connection's loop has paused for long enough to miss a renewal."""
         previous_awake_at = self._awake_at
         self._awake_at = elapsed()
         seconds = self._awake_at - previous_awake_at

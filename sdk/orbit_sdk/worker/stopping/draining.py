@@ -20,7 +20,7 @@ OBSERVER_POLL_SECONDS = 0.2
 
 
 class Shutdown:
-    """Carries out the drain of one run. It belongs to the event loop in which it is created."""
+    """It belongs to the event loop in which it is created."""
 
     def __init__(
         self,
@@ -49,7 +49,6 @@ class Shutdown:
     # -- Draining
 
     def stop(self) -> None:
-        """Drain and exit. A second call exits immediately."""
         is_second_call = StopReason.STOP_REQUESTED in self._stopping.reasons
         if is_second_call:
             self.drain_ends_at = elapsed()
@@ -66,7 +65,6 @@ class Shutdown:
         self._limit_drain(seconds)
 
     async def wait_for_observers(self) -> None:
-        """Wait for the observers of lingering attempts, until the drain times out or all that remain hang."""
         lingering = self._attempts.lingering
         while len(lingering) > lingering.hanging(elapsed()):
             has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
@@ -91,10 +89,7 @@ class Shutdown:
         self._loop.call_later(seconds, self._end_drain)
 
     def _end_drain(self) -> None:
-        """Kill the busy child processes, and exit once their attempts are reported.
-
-        A handler in a thread cannot be killed, so it is reported only after the process has exited.
-        """
+        """Kill the busy children, and exit once they are reported. Threads are reported only after the exit."""
         in_children = [attempt for attempt in self._protocol.slots if self._attempts.run_in(attempt) is RunIn.PROCESS]
         self._interrupted.update(in_children)
         for pool in self._pools:
@@ -123,7 +118,6 @@ class Shutdown:
         return any(now - attempt.started_at > self._drain_timeout for attempt in running)
 
     def drain_for_restart(self, reason: str) -> None:
-        """Drain within the drain timeout, and make the run raise WorkerStuck. A worker that is stopping ignores it."""
         if self._stopping.restart(reason, elapsed()):
             self._log_event("restart_needed", reason=reason)
             self._begin_drain()

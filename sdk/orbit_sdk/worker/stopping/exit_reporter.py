@@ -53,7 +53,6 @@ async def _report(credentials: Credentials, messages: Sequence[str]) -> str | No
 
 
 async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
-    """Connect to the server, and send each message after the previous one is answered. Raises OrbitError."""
     websocket = await open_websocket(credentials, open_seconds=REPORT_SECONDS, close_seconds=CLOSE_SECONDS)
     try:
         for message in messages:
@@ -68,7 +67,7 @@ async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
 
 
 def _is_answer(message: Mapping[str, object]) -> bool:
-    """Whether the server sent this message in reply, and not on its own. `re` names the message that it answers."""
+    """`re` names the message that a reply answers."""
     return "re" in message or message["type"] in ("welcome", "error")
 
 

@@ -43,10 +43,8 @@ class OwnNode(NamedTuple):
 
 
 class ProcessExit:
-    """Starts reporters, and makes the exit of this process wait for them."""
-
     def __init__(self) -> None:
-        self.node: OwnNode | None = None  # Set by a command that has started its own server.
+        self.node: OwnNode | None = None
         self._reporters: list[subprocess.Popen[bytes]] = []
         self._is_command = False  # Set by `as_command`. Another program's process must not be replaced.
 
@@ -56,7 +54,7 @@ class ProcessExit:
         return self._is_command and bool(self._running_reporters()) and _WAITER.exists()
 
     def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
-        """Start a reporter for the attempts whose handlers still run. If that fails, their leases expire."""
+        """If the reporter cannot be started, the attempts' leases expire."""
         messages = protocol.messages_after_exit()
         # A frozen program, as from PyInstaller, has no interpreter with which to start the reporter.
         if not messages or os.name != "posix" or getattr(sys, "frozen", False):
@@ -72,10 +70,7 @@ class ProcessExit:
 
     @contextmanager
     def as_command(self, status_of_return: Callable[[], int] = lambda: 0) -> Iterator[None]:
-        """Run a command's main block, and make the exit that follows it wait for the reports.
-
-        The waiter exits in the command's place. If the block raises nothing, `status_of_return` gives its status.
-        """
+        """Make the exit after the block wait for the reports. `status_of_return` applies if nothing is raised."""
         self._is_command = True
         status = 1
         try:
@@ -104,12 +99,7 @@ class ProcessExit:
         return [reporter for reporter in self._reporters if reporter.poll() is None]
 
     def _wait_at_exit(self, status: int) -> None:
-        """Arrange for this process to become the waiter when the interpreter exits.
-
-        Python would first join its threads, and a handler that still runs would block that. So `leave` runs before the
-        threads are joined, and calls the exit handlers itself.
-        """
-        # Once started, the timer ends the process even if `leave` blocks.
+        """Become the waiter at the interpreter's exit, before it joins the threads, which a handler would block."""
         timer = ExitTimer(status, before_exit=lambda: self.exit_now(status))
 
         def leave() -> None:
@@ -123,10 +113,7 @@ class ProcessExit:
         before_joining_threads(leave)
 
     def _become_waiter(self, *, status: int = 1, command: Sequence[str] = ()) -> None:
-        """Replace this process with the waiter, which later exits with `status` or runs `command`.
-
-        Returns only if there is nothing to wait for, or the waiter cannot be started.
-        """
+        """Returns only if there is nothing to wait for, or the waiter cannot be started."""
         if not self.awaits_reports:
             return
         with suppress(OSError):  # The reporter then works without the waiter, for as long as it can.
@@ -139,7 +126,6 @@ class ProcessExit:
             }
             # A repeated signal must not end the waiter. Celery uses SIGQUIT too.
             signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, signal.SIGQUIT])
-            # With -I and -S, the waiter ignores the environment and site-packages.
             waiter = [sys.executable, "-I", "-S", str(_WAITER), json.dumps(instructions)]
             replace_process(waiter, kept_socket=None if node is None else node.channel.fileno())
 

@@ -1,9 +1,6 @@
-"""The waiter: takes over a command's process, waits for its reporters, and stops its server.
+"""The waiter: waits for a command's reporters and stops its server, and then exits or starts the command again.
 
-It then exits with the command's status, or starts the command again. It imports only the standard library.
-
-The instructions have the `reporters`' PIDs, the exit `status`, the `command` to start again (or an empty list), and
-`node`: the PID of the command's own server and the descriptor of a socket to it, or None.
+It imports only the standard library. `exit_reports.py` writes its instructions.
 """
 
 import json

@@ -12,17 +12,14 @@ from orbit_sdk.internals.python import before_joining_threads, run_atexit_handle
 from orbit_sdk.shared.exit_timer import ExitTimer
 from orbit_sdk.worker.session.lease_clock import elapsed
 
-EXIT_SECONDS = 5.0  # How long the interpreter has for an exit that may hang.
+EXIT_SECONDS = 5.0
 JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
 
 
 def abandon_leftovers(*, at: float, status: int) -> None:
-    """When the interpreter exits, let it wait for leftovers only until `at`.
-
-    Child processes are then killed. If threads still remain, the exit handlers run and the process ends with `status`.
-    """
-    exiting = threading.Event()  # The interpreter is about to join its threads.
-    joined = threading.Event()  # It has joined them all.
+    """Let the interpreter's exit wait for leftovers only until `at`, and then end the process with `status`."""
+    exiting = threading.Event()
+    joined = threading.Event()
     timer = ExitTimer(status)
 
     def abandon() -> None:

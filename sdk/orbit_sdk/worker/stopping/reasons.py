@@ -8,7 +8,7 @@ from orbit_sdk.worker.stopping.recycling import HANDOVER_SECONDS
 
 
 class StopReason(enum.Enum):
-    """Several can apply at once. For example, a process that is being recycled can get stuck, and then be stopped."""
+    """Several can apply at once."""
 
     RECYCLING = "recycling"  # The worker drains without a time limit.
     DRAIN_REQUESTED = "drain_requested"  # It drains until the drain timeout.
@@ -21,14 +21,14 @@ _WITH_DEADLINE = frozenset({StopReason.DRAIN_REQUESTED, StopReason.STOP_REQUESTE
 
 
 class Stopping:
-    """The reasons that one run has to stop. `stop`, `drain` and `restart` return whether the drain timeout begins."""
+    """`stop`, `drain` and `restart` return whether the drain timeout begins."""
 
     def __init__(self, *, key_holding_seconds: float) -> None:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
-        self.error: BaseException | None = None  # What the run raises when it ends.
+        self.error: BaseException | None = None
         self._key_holding_seconds = key_holding_seconds  # How long into a drain a task with a resource key runs on.
         self._keeps_resource_keys_until = math.inf
-        self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
+        self._handover_at = math.inf
 
     @property
     def has_deadline(self) -> bool:
@@ -41,7 +41,7 @@ class Stopping:
         return self._drain_for(StopReason.DRAIN_REQUESTED, now)
 
     def restart(self, explanation: str, now: float) -> bool:
-        """Note that only a new process can help. A worker with a deadline will exit anyway, so it ignores this."""
+        """A worker with a deadline will exit anyway, so it ignores this."""
         if self.has_deadline:
             return False
         if StopReason.CRASHED not in self.reasons:
@@ -63,11 +63,7 @@ class Stopping:
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
-        """Return whether to ask the supervisor now to start another process alongside this one.
-
-        A worker that needs a restart asks at once. One that is being recycled first gets HANDOVER_SECONDS to finish,
-        and asks only once.
-        """
+        """Return whether to ask for a replacement now. A process that is being recycled first gets HANDOVER_SECONDS."""
         # While every slot is busy, a replacement would only exceed the concurrency.
         is_handover_due = now >= self._handover_at and has_free_slots
         is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons

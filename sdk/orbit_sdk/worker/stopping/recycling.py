@@ -13,8 +13,6 @@ HANDOVER_SECONDS = 2.0
 
 @dataclass
 class Recycling:
-    """The limits of a supervised process, and its link to the supervisor."""
-
     max_tasks: int | None
     max_memory_mib: int | None
     request_replacement: Callable[[], None]
@@ -22,10 +20,7 @@ class Recycling:
     _measure_at: float = 0.0
 
     def reached_limit(self, started: int, child_pids: Callable[[], Iterable[int]]) -> str | None:
-        """Describe the limit that is reached after `started` attempts, if any.
-
-        Memory counts only after the first attempt. Otherwise a limit that is too low would restart idle workers.
-        """
+        """Memory counts only after the first attempt. Otherwise a limit that is too low would restart idle workers."""
         if self.max_tasks is not None and started >= self.max_tasks:
             return f"it has reached --max-tasks {self.max_tasks}"
         if self.max_memory_mib is None or not started:

@@ -35,21 +35,17 @@ _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
 
 @dataclass
 class Burst:
-    """Decides when a command with `--burst` is done. It watches `worker`, or the supervised processes of that name.
-
-    The command supplies the functions below. Each of them may raise OrbitError.
-    """
+    """Decides when a command with `--burst` is done. The functions that the command supplies may raise OrbitError."""
 
     client: OrbitClient
     worker: Worker
     health: Health
-    # Relays the outbox. Its argument says whether Orbit has work left. It returns whether it sent or still expects to
-    # send anything.
+    # Relays the outbox, given whether Orbit has work left. It returns whether it sent or expects to send anything.
     send: Callable[[bool], bool] = lambda has_tasks: False
-    chores: Sequence[Callable[[], object]] = ()  # For example, sending mail.
-    finish: Callable[[], None] = lambda: None  # It runs once, when all work is done.
+    chores: Sequence[Callable[[], object]] = ()
+    finish: Callable[[], None] = lambda: None
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
-    is_done: bool = field(default=False, init=False)  # The command reads it to tell this ending from a failure.
+    is_done: bool = field(default=False, init=False)
     _update_at: float = field(default=0.0, init=False)
     _worked_at: float = field(default_factory=time.monotonic, init=False)
 
@@ -87,7 +83,7 @@ class Burst:
         return not is_sending and not has_work
 
     def _has_work(self) -> bool:
-        """Whether Orbit has work left. Other work than tasks may never get done, so the wait for it is limited."""
+        """Work other than tasks may never get done, so the wait for it is limited."""
         due = self._ask()
         if due in ("TASKS", "NOTHING"):
             self._worked_at = time.monotonic()
@@ -100,7 +96,7 @@ class Burst:
         return not is_overdue
 
     def _ask(self) -> str:
-        """Ask Orbit what is due for this worker. MAINTENANCE means a due task or schedule that is not queued yet."""
+        """MAINTENANCE means a due task or schedule that is not queued yet."""
         handlers = [(handler.name, handler.version) for handler in self.worker.handlers]
         handlers.append((FLOW_HANDLER, FLOW_VERSION))
         request = {

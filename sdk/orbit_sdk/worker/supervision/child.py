@@ -1,8 +1,4 @@
-"""The supervisor's side of the link to one worker process.
-
-The supervisor shuts down its end of the link to make the child drain. If the supervisor is killed, the system closes
-that end, and the child drains too.
-"""
+"""The supervisor's side of the link to one worker process. If the supervisor is killed, the link closes too."""
 
 import enum
 import os
@@ -18,8 +14,8 @@ from orbit_sdk.worker.reporting.pulse import BEAT_SECONDS, Beat
 SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
 PULSE_VARIABLE = "_ORBIT_SUPERVISOR_PULSE"
 BEAT_FORMAT = struct.Struct("?Idd")  # is_connected, running, lease_seconds, timeout_seconds
-SILENT_SECONDS_MIN = 10.0  # However short the leases are, a child may send no beat for this long.
-STARTUP_SECONDS = 600.0  # How long a child may take until it sends CONFIGURED.
+SILENT_SECONDS_MIN = 10.0
+STARTUP_SECONDS = 600.0
 
 
 class Notice(bytes, enum.Enum):
@@ -29,10 +25,9 @@ class Notice(bytes, enum.Enum):
 
 
 class Child:
-    """One supervised worker process. Creating it starts the process, and raises OSError if that fails."""
+    """Creating it starts the process, or raises OSError."""
 
     def __init__(self, command: Sequence[str], on_beat: Callable[[Beat], None]) -> None:
-        # The child's ends are always closed here. The supervisor's ends are closed only if the start fails.
         with ExitStack() as own_ends, ExitStack() as child_ends:
             descriptors: dict[str, int] = {}
 
@@ -49,7 +44,7 @@ class Child:
             self._sockets = own_ends.pop_all()
         self.started_at = self._polled_at = time.monotonic()
         self.notices: set[Notice] = set()
-        self.is_connected = True  # to the supervisor: False once the child has closed its end of the stream
+        self.is_connected = True  # to the supervisor
         self.was_killed = False
         self.silent_seconds = 0.0  # since its last beat, or else since its start
         self._on_beat = on_beat
@@ -81,7 +76,6 @@ class Child:
 
     @property
     def is_steady(self) -> bool:
-        """Whether its worker is connected to a server, and neither exits nor waits to be replaced."""
         is_working = self._beat is not None and self._beat.is_connected and not self.is_silent
         return is_working and self.is_connected and Notice.REPLACE not in self.notices
 
@@ -92,13 +86,12 @@ class Child:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it hangs during its startup, or is silent although all of its tasks have timed out."""
         if Notice.CONFIGURED not in self.notices:
             return self.silent_seconds > STARTUP_SECONDS
         return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds
 
     def drain(self) -> None:
-        with suppress(OSError):  # It has already exited.
+        with suppress(OSError):
             self.socket.shutdown(socket.SHUT_WR)
 
     def kill(self) -> None:

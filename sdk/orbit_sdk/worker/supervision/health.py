@@ -15,17 +15,14 @@ from orbit_sdk.worker.reporting.pulse import Beat
 from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.running.system.forks import detach_on_fork
 
-LIVE_SECONDS = 60.0  # How long the worker may be silent.
+LIVE_SECONDS = 60.0
 READY_SECONDS = 15.0  # How long the worker or the relay may fail. It outlasts a reconnect or a process's replacement.
 REQUEST_SECONDS = 5.0
 PORT_MAX = 65_535
 
 
 class Health:
-    """Collects the reports of a command's *parts*, which are its worker and its outbox relay.
-
-    The worker reports with beats, and the relay after each round of sending. A part that stops reporting is broken.
-    """
+    """Collects the reports of a command's parts: its worker and its relay. A part that stops reporting is broken."""
 
     def __init__(self) -> None:
         self._is_running = False
@@ -34,7 +31,7 @@ class Health:
 
     @contextmanager
     def watching(self, *, worker: bool, relay: bool) -> Iterator[None]:
-        """Expect reports from these parts during the block. Outside it, the command is live but not ready."""
+        """Outside the block, the command is live but not ready."""
         if worker:
             self._beat_at = time.monotonic()
             self._connected_at = -math.inf
@@ -52,7 +49,6 @@ class Health:
             self._connected_at = self._beat_at
 
     def record_round(self, outcome: object, *, interval: float = 0.0) -> None:
-        """Record a round of the relay, unless it failed. The next one is due after a pause of `interval` seconds."""
         if not isinstance(outcome, Exception):
             self._round_due_at = time.monotonic() + interval
 
@@ -78,7 +74,6 @@ class Health:
 
 @contextmanager
 def serving_health(address: str | None) -> Iterator[Health]:
-    """Answer health checks on `[HOST:]PORT` during the block, unless `address` is None. Raises ConfigError."""
     health = Health()
     if address is None:
         yield health
@@ -93,7 +88,7 @@ def serving_health(address: str | None) -> Iterator[Health]:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Return the host and port of `--health-addr`. An empty host means every IPv4 interface. Raises ConfigError."""
+    """An empty host means every IPv4 interface. Raises ConfigError."""
     host, _, port = address.rpartition(":")
     is_short_number = address.isascii() and port.isdigit() and len(port) <= len(str(PORT_MAX))
     if not is_short_number or not 1 <= int(port) <= PORT_MAX:
@@ -102,7 +97,7 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 class _Server(ThreadingTCPServer):
-    """Serves the health checks. `HTTPServer` would look up its host name, which can be slow in a container."""
+    """`HTTPServer` would look up its host name, which can be slow in a container."""
 
     allow_reuse_address = True
     daemon_threads = True

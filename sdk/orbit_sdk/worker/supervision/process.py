@@ -41,17 +41,16 @@ class SupervisedProcess:
 
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
-        """Connect to the supervisor that started this process, if any."""
         if SOCKET_VARIABLE not in os.environ:
             return None
         return cls(_inherited_socket(SOCKET_VARIABLE), _inherited_socket(PULSE_VARIABLE), options)
 
     def watch_supervisor(self) -> None:
-        """Start the thread that stops this process when the supervisor says so. Call it before any long wait."""
+        """Call it before any long wait."""
         threading.Thread(target=self._watch_supervisor, name="orbit-supervisor", daemon=True).start()
 
     def run(self, worker: Worker, *, json: bool) -> int:
-        """Run `worker` until it reaches a limit or is stopped. Return the number of attempts left unfinished."""
+        """Return the number of attempts left unfinished."""
         self._worker = worker
         # A service manager signals every process, so a repeated signal must not cut the drain short.
         handle_stop_signals(lambda *_: self._request_stop())
@@ -97,7 +96,7 @@ class SupervisedProcess:
         if notice in self._sent:
             return
         self._sent.add(notice)
-        with suppress(ConnectionError):  # The supervisor is gone, which `_watch_supervisor` handles.
+        with suppress(ConnectionError):
             self._link.sendall(notice.value)
 
     def _send_beat(self, beat: Beat) -> None:
@@ -115,11 +114,7 @@ def _inherited_socket(variable: str) -> socket.socket:
 
 
 def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] = lambda: False) -> int:
-    """Run the worker until a signal stops it, and return the number of attempts left unfinished.
-
-    Unlike `worker.run`, this keeps threads that tasks have left running from delaying the exit. It may then have to
-    choose the exit status itself, so `is_done` tells it whether the work of `--burst` is done.
-    """
+    """Like `worker.run`, but leftovers cannot delay the exit. `is_done` says whether `--burst` has done its work."""
     unfinished: int | None = None
     with stop_signals(worker.stop) as signals:
         try:

@@ -17,17 +17,13 @@ _RELOADER_PID = "_ORBIT_RELOADER_PID"
 
 
 def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, str], *, is_service: bool = False) -> int:
-    """Run `command`, with `environ` added to this process's own, until a signal. Returns the last child's exit code.
+    """Run `command` until a signal, restarting it after a change or a kill. Return its last exit code.
 
-    The child is restarted when a file below `folder` changes, or when a signal has killed it. If it exits by itself,
-    the cause is probably an error in the code, so the reloader waits for the next change.
-
-    With `is_service`, a process manager may be running this command. If the child exits by itself, this then returns,
-    so that the manager can restart it. That no longer applies once a file has changed, because somebody is editing.
+    If it exits by itself, the code probably has an error, so this waits for the next change. With `is_service`, it
+    returns instead, so that a process manager can restart it, unless somebody has been editing.
     """
     exit_code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
-    # `signals` grows with each request to stop.
     with stop_signals() as signals, collecting_zombies():
         while not signals:
             fingerprint_at_start = fingerprint(folder)
@@ -66,7 +62,6 @@ def stop_with_reloader() -> None:
 def _wait(
     child: subprocess.Popen[bytes], folder: Path, fingerprint_at_start: int, signals: list[int], is_service: bool
 ) -> int:
-    """Wait until the child must be restarted or the reloader must stop, and return the child's exit code."""
     has_changed = is_draining = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)
@@ -87,7 +82,6 @@ def _wait(
 
 
 def fingerprint(folder: Path) -> int:
-    """Return a number that changes whenever a Python file below `folder` is written, created or removed."""
     stamps = []
     for directory, folders, files in os.walk(folder):
         folders[:] = [name for name in folders if name not in _SKIPPED and not name.startswith(".")]

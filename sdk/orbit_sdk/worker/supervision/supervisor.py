@@ -1,10 +1,7 @@
 """Keeps a number of worker processes running. Each one is the same command line, started again.
 
-A child that exits is replaced, after a growing delay if it failed. But if it has a configuration error, or Orbit has
-refused its worker, a replacement would fail too, so the supervisor stops.
-
-A child that is silent or asks to be replaced may still be running tasks, so it is left to drain while its replacement
-starts. It is killed if it hangs during its startup, or is silent although all its tasks have timed out.
+The supervisor stops after a configuration error or a refusal, because a replacement would fail too. A child that is
+silent or asks to be replaced may still run tasks, so it drains while its replacement starts.
 """
 
 import os
@@ -35,8 +32,6 @@ CONFIG_ERROR_STATUS = 2
 
 @dataclass(frozen=True)
 class ProcessOptions:
-    """The values of `--processes`, `--max-tasks` and `--max-memory`. Raises ConfigError."""
-
     processes: int | None = None
     max_tasks: int | None = None
     max_memory_mib: int | None = None
@@ -79,7 +74,7 @@ class Supervisor:
     _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
-    _waker: socket.socket | None = None  # `drain` shuts it down, which makes `woken` readable and ends a wait.
+    _waker: socket.socket | None = None
 
     def run(self) -> None:
         """Run until SIGTERM, SIGINT or `drain`, then drain every process. A second request kills them.
@@ -107,7 +102,7 @@ class Supervisor:
             raise OrbitError(f"{unclean_exits} worker processes did not finish draining")
 
     def drain(self) -> None:
-        """Make `run` drain every process and return. Safe to call from any thread or a signal handler."""
+        """Safe to call from any thread or a signal handler."""
         self._is_draining = True
         if self._waker is not None:
             with suppress(OSError):  # `run` has returned.
@@ -165,11 +160,7 @@ class Supervisor:
                 self._kill_silent(predecessor)
 
     def _may_replace(self, position: _Position) -> bool:
-        """Whether another process may start while the position's predecessors still drain.
-
-        Long tasks must not keep ever more draining processes alive. So no process starts while the predecessors run
-        `concurrency` tasks, which is all that a position is meant to run. An idle predecessor counts as running one.
-        """
+        """Limit a position's predecessors to `concurrency` tasks, so that long tasks cannot keep ever more alive."""
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
     def _kill_silent(self, child: Child) -> None:
@@ -189,7 +180,7 @@ class Supervisor:
     def _on_exit(self, position: _Position, child: Child, status: int) -> None:
         name = f"worker process {child.process.pid}"
         is_configured = Notice.CONFIGURED in child.notices
-        is_recycled = is_configured and status == 0  # Such a child is replaced at once.
+        is_recycled = is_configured and status == 0
         if is_recycled or time.monotonic() - child.started_at >= STABLE_SECONDS:
             position.restart_seconds = RESTART_SECONDS_MIN
         if Notice.REFUSED in child.notices:
@@ -205,7 +196,7 @@ class Supervisor:
         position.restart_seconds = min(2 * position.restart_seconds, RESTART_SECONDS_MAX)
 
     def _stop_all(self, signals: list[int]) -> int:
-        """Wait until every child has exited, and return how many may have left attempts unfinished."""
+        """Return how many children may have left attempts unfinished."""
         children = self._children
         for child in children:
             child.drain()

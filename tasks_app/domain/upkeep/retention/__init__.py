@@ -1,8 +1,7 @@
 """Deletes rows that are older than their retention period, in small batches, while Orbit is running.
 
-A *kind* is the rows with one retention period, and `registry.py` lists them. A row has *expired* if it is from before
-the *cutoff* (the present minus the period) and nothing needs it; that is unrelated to the state EXPIRED. Succeeded
-tasks are deleted *early*, after `ORBIT_RETAIN_SUCCEEDED`.
+A *kind* is the rows with one period, and `registry.py` lists them. A row has *expired* if it is from before the
+*cutoff* and nothing needs it. Succeeded tasks are deleted *early*, after `ORBIT_RETAIN_SUCCEEDED`.
 
 A *batch* reads the next rows of a kind, and deletes the expired ones in one transaction, in *chunks*. A *round* does
 that for every kind, and skips what earlier rounds have read. Twice a day it is a *revisit*, which reads again the rows

@@ -28,7 +28,7 @@ class Batch:
     seconds: float  # of work, including the read and the commit
     locked_seconds: float
     continue_after: Any  # an ID, or None after the last batch
-    needs_revisit: bool  # whether it has passed over a row that may be deleted later
+    needs_revisit: bool
 
     @property
     def is_last(self) -> bool:
@@ -36,7 +36,7 @@ class Batch:
 
 
 def run(kind: Kind, *, cutoff: int | None = None, dry_run: bool = False) -> Iterator[Batch]:
-    """Yields each batch of a kind once it is committed. The caller pauses between them, and may stop at any time."""
+    """Yields each batch once it is committed. The caller may stop at any time."""
     if cutoff is None:
         cutoff = cutoff_of(kind.days())
     runner = _BatchRunner(kind, cutoff, dry_run=dry_run)
@@ -56,8 +56,6 @@ class _Deletion:
 
 
 class _BatchRunner:
-    """Runs the batches of one kind, and adapts their sizes to the database's speed."""
-
     def __init__(self, kind: Kind, cutoff: int, *, dry_run: bool) -> None:
         self._kind = kind
         self._cutoff = cutoff
@@ -83,7 +81,6 @@ class _BatchRunner:
             self._kind.save_position(continue_after)
 
         self._read_rows = pacing.rows_of_next_read(self._read_rows, took=seconds_for_all_expired)
-        # A row that was tried but not deleted, for example because it was locked, must be read again later.
         needs_revisit = found.needs_revisit or deletion.deleted_rows != deletion.tried_rows
         return Batch(deletion.deleted_rows, clock.seconds(), deletion.locked_seconds, continue_after, needs_revisit)
 
@@ -99,8 +96,7 @@ class _BatchRunner:
 
     def _delete(self, row_ids: Sequence[Any], clock: WorkClock) -> _Deletion:
         deletion = run_transaction(partial(self._delete_in_chunks, row_ids, clock))
-        # This batch's speed sets the size of the next batch's first chunk, except on SQLite. There, all other writes
-        # wait for a batch, and one that must read pages from disk is unpredictably slow. So the chunk stays small.
+        # On SQLite, all other writes wait for a batch, which can be unpredictably slow. So the first chunk stays small.
         if not backend_of(connection).dialect.has_single_writer:
             self._first_chunk_rows = pacing.rows_of_first_chunk(deletion.tried_rows, took=deletion.work_seconds)
         telemetry.PRUNED.labels(kind=self._kind.name).inc(deletion.deleted_rows)

@@ -11,7 +11,7 @@ from tasks_app.models import Plan, PlanFiring, PlanVersion
 
 
 def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the deleted plans without firings. A firing is kept while its task is unfinished."""
+    """A firing is kept while its task is unfinished."""
     has_firings = Exists(PlanFiring.objects.filter(plan_id=OuterRef("pk")))
     expired = Plan.objects.filter(~has_firings, pk__gt=after, deleted_at__lt=cutoff).order_by("pk")
     plan_ids = list(expired.values_list("pk", flat=True)[:size])

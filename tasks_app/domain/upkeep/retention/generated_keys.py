@@ -25,11 +25,10 @@ from tasks_app.observability import telemetry
 from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
 from tasks_app.shared.outbox.pruning import Release
 
-GENERATED_KEYS: Final = "generated keys"  # the name of their kind in retention
+GENERATED_KEYS: Final = "generated keys"
 
 
 def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the records of direct keys whose tasks were deleted early."""
     days = short_history.generated_key_days()
     if days is None:
         return Found([], continue_after=None)
@@ -44,11 +43,9 @@ def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def release(principal: Principal, keys: Sequence[str]) -> Release:
-    """Tells a relay which of its sent entries it may delete. `keys` are the idempotency keys of those entries.
+    """Returns the keys of a relay's sent entries whose tasks were deleted early, and deletes their records.
 
-    A key is returned if its task was deleted early. If the SDK generated the key, its record is deleted now.
-
-    A key without a record is not returned: a restore may have lost its task, and `orbit_recover` then needs the entry.
+    A key without a record is left out: a restore may have lost its task, and `orbit_recover` then needs the entry.
     """
     days = short_history.succeeded_days()
     if days is None or not keys:
@@ -80,11 +77,7 @@ def _records_visible_to(principal: Principal, keys: Sequence[str]) -> list[Idemp
 
 
 def _floor_of_early_deletions(succeeded_days: int) -> str:
-    """Returns the ID above which a missing task counts as succeeded and deleted early.
-
-    A missing task from before the general period may have failed, so its key stays for the usual period. If succeeded
-    tasks are kept at least as long as the others, there is no such bound.
-    """
+    """Returns the ID above which a missing task counts as deleted early. An older one may have failed."""
     tasks_days = settings.ORBIT.retain_tasks_days
     if succeeded_days >= tasks_days:
         return BEFORE_ALL_IDS

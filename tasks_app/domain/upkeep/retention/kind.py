@@ -14,8 +14,6 @@ BEFORE_ALL_IDS: Final = ""
 
 
 class Found(NamedTuple):
-    """The result of reading the next rows of a table."""
-
     expired_ids: Sequence[Any]
     continue_after: Any  # the ID after which to read next, or None if no rows are left
     # Whether one of the other rows that were read may expire later. An unfinished task may still succeed, for example,
@@ -24,8 +22,6 @@ class Found(NamedTuple):
 
 
 class Scan(Enum):
-    """What a round of retention reads of a kind's table."""
-
     FROM_START = auto()
     FROM_LAST_ROUND = auto()  # The IDs rise with time, so a round continues where the last one ended.
     ONCE_PER_REVISIT = auto()  # `find` reads the whole table, which is too slow for every round.
@@ -36,11 +32,7 @@ Find = Callable[[Tx, Any, int, int], Found]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Rows with one retention period.
-
-    `find(tx, after, cutoff, size)` reads the `size` rows that follow the ID `after`. `delete(tx, row_ids, cutoff)`
-    returns the number of rows that it has deleted. `cutoff` is the result of `cutoff_of`.
-    """
+    """The functions are `find(tx, after, cutoff, size)` and `delete(tx, row_ids, cutoff)`, which returns a count."""
 
     name: str
     days: Callable[[], int]
@@ -53,13 +45,9 @@ class Kind:
 
 
 def cutoff_of(days: int) -> int:
-    """Returns the time that many days ago. Only rows from before it can have expired."""
     return database_now_us() - days * US_PER_DAY
 
 
 def assumed_now(cutoff: int, days: int) -> int:
-    """Returns the time at which a period of `days` has this cutoff. A `find` uses it instead of the clock.
-
-    That is usually the present. But `is_behind` passes yesterday's cutoff, to learn what had expired by yesterday.
-    """
+    """A `find` uses this instead of the clock, because `is_behind` passes yesterday's cutoff."""
     return cutoff + days * US_PER_DAY

@@ -29,12 +29,10 @@ class _OldTask(NamedTuple):
 
 
 def dead_letters_days() -> int:
-    """How long a failed task is kept that was neither replayed nor dismissed."""
     return max(settings.ORBIT.retain_tasks_days, settings.ORBIT.retain_dead_letters_days)
 
 
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the expired tasks that no replay, sequence, parent or descendant still needs."""
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -56,17 +54,15 @@ def _has_expired(task: _OldTask, now_us: int) -> bool:
 
 
 def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> set[str]:
-    """Returns the IDs of the tasks at the top of a tree in which another task has not expired."""
     is_live = "t.finished_at IS NULL OR t.finished_at >= %s OR (t.attention IS NOT NULL AND t.finished_at >= %s)"
     cutoffs = [now_us - days * US_PER_DAY for days in (settings.ORBIT.retain_tasks_days, dead_letters_days())]
     return task_trees.tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
 
 
 def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
-    """Returns the IDs of the tasks whose replay has not been deleted yet.
+    """Keeping an original keeps its completion record, which the replay of an atomic task may need.
 
-    The replay of an atomic task may need the completion record that the original wrote in the project's database. A
-    project deletes only the records that are older than Orbit's oldest task. So keeping the original keeps its record.
+    A project deletes only the records that are older than Orbit's oldest task.
     """
     replay_ids = [task.replayed_as for task in tasks if task.replayed_as is not None]
     if not replay_ids:
@@ -76,7 +72,6 @@ def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
-    """Returns the IDs of the dead letters that are still in a sequence, whose later tasks wait for them."""
     dead_ids = [task.task_id for task in tasks if task.attention and task.sequence_key]
     if not dead_ids:
         return set()
@@ -84,7 +79,7 @@ def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
-    """Limits a batch to `ROWS_MAX` attempts, because one statement deletes them all. Returns at least one ID."""
+    """One statement deletes all attempts of a batch, so their number is limited."""
     task_ids: list[str] = []
     attempts = 0
     for task in tasks:
@@ -113,7 +108,7 @@ def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Deletes the tasks, and audits the number of dead letters. It skips tasks that another transaction has locked."""
+    """Skips the tasks that another transaction has locked."""
     unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
     rows = unlocked.order_by("pk").values_list("namespace_id", "attention", *ExpiredTask._fields, named=True)
     tasks = task_trees.detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
@@ -128,7 +123,6 @@ def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
 
 
 def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequence[Query] = ()) -> int:
-    """Deletes the tasks and the rows that belong to them in one round trip, and returns the number of tasks."""
     task_ids = [task.task_id for task in tasks]
     tagged_ids = [task.task_id for task in tasks if task.tags is not None]
     statements = list(run_first)

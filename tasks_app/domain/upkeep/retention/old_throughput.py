@@ -12,7 +12,6 @@ from tasks_app.models import RunTally, Throughput
 
 
 def find(tx: Tx, after: Any, cutoff: int, size: int) -> Found:
-    """Finds up to `size` expired spans. Each length of span has its own period, and longer spans are kept longer."""
     now_us = assumed_now(cutoff, throughput.KEPT_DAYS)
     expired: list[Row] = []
     for span_seconds, kept_seconds in throughput.KEPT_SECONDS.items():
@@ -23,7 +22,6 @@ def find(tx: Tx, after: Any, cutoff: int, size: int) -> Found:
 
 
 def delete(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
-    """Deletes the spans, given as (length, beginning), from both tables. Returns the number of `Throughput` rows."""
     for span, at in spans:
         # `RunTally` may have stored spans that are gone from `Throughput`.
         RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()

@@ -11,23 +11,20 @@ READ_ROWS_MIN: Final = 20
 CHUNK_ROWS_MIN: Final = 5
 BATCH_SECONDS_TARGET: Final = 0.04
 LATEST_CHUNK_START_SECONDS: Final = 0.025  # leaves room for a slow last chunk: a batch may hold its locks for 0.1 s
-PAUSE_RATIO: Final = 4  # ratio of pause time to working time
+PAUSE_RATIO: Final = 4
 PAUSE_SECONDS_MIN: Final = 0.01
 PAUSE_SECONDS_MAX: Final = 2.0
 
 
 def rows_of_next_read(rows: int, *, took: float) -> int:
-    """Returns how many rows the next batch reads, if deleting the expired ones among `rows` took that many seconds."""
     return _within_bounds(_rows_within_target(rows, took), previous=rows, minimum=READ_ROWS_MIN)
 
 
 def rows_of_first_chunk(rows: int, *, took: float) -> int:
-    """Returns the size of the next batch's first chunk, if all chunks of this batch had `rows` and took that long."""
     return _within_bounds(_rows_within_target(rows, took), previous=rows, minimum=CHUNK_ROWS_MIN)
 
 
 def rows_of_next_chunk(rows: int, *, took: float, left: float) -> int:
-    """Returns how many rows can be deleted in half of the seconds `left`, at the speed of the last chunk."""
     fitting = int(rows * left / 2 / took) if took > 0 else ROWS_MAX
     return _within_bounds(fitting, previous=rows, minimum=CHUNK_ROWS_MIN)
 
@@ -37,10 +34,9 @@ def _rows_within_target(rows: int, took: float) -> int:
 
 
 def _within_bounds(rows: int, *, previous: int, minimum: int) -> int:
-    """Keeps a size between its limits. It at most doubles, because one fast measurement may have been luck."""
+    """A size at most doubles, because one fast measurement may have been luck."""
     return max(minimum, min(ROWS_MAX, 2 * previous, rows))
 
 
 def pause_seconds(worked_seconds: float) -> float:
-    """Returns how long to pause after a batch. Unless batches are very slow, retention works a fifth of the time."""
     return min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS_MIN, worked_seconds * PAUSE_RATIO))

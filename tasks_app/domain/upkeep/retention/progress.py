@@ -14,8 +14,8 @@ from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import RetentionProgress
 
 LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that one server keeps the lease
-RENEW_SECONDS: Final = 1.0  # the shortest time between two writes of `renew_if_due`
-REVISIT_US: Final = 12 * 3600 * US_PER_SECOND  # how often the rows that had to stay are read again
+RENEW_SECONDS: Final = 1.0
+REVISIT_US: Final = 12 * 3600 * US_PER_SECOND
 _ONLY_ROW_ID: Final = 1
 # The name of each field of `Progress` in the stored JSON. Servers of other releases read it too.
 _STORED_NAMES: Final = {
@@ -28,10 +28,8 @@ _STORED_NAMES: Final = {
 
 @dataclass
 class Progress:
-    """How far retention has got with each kind of row."""
-
     periods: dict[str, int | None] = field(default_factory=dict)  # the retention settings at the last revisit
-    revisit_at: int = 0  # when the next revisit is due
+    revisit_at: int = 0
     continue_after: dict[str, str] = field(default_factory=dict)  # by kind, the ID after which the next round starts
     # By kind, the ID after which a revisit starts. No earlier row can ever expire under that kind: the kind "succeeded"
     # has no need to read last month's failures twice a day.
@@ -41,10 +39,7 @@ class Progress:
         return self._is_outdated() or database_now_us() >= self.revisit_at
 
     def begin_revisit(self) -> None:
-        """Forgets where the last round stopped, so that this round starts at `revisit_after`.
-
-        After a change of the settings or the clock, `revisit_after` may be wrong too, so every row is read again.
-        """
+        """After a change of the settings or the clock, `revisit_after` may be wrong too, so every row is read again."""
         if self._is_outdated():
             self.periods = _configured_periods()
             self.revisit_after = {}
@@ -52,7 +47,6 @@ class Progress:
         self.revisit_at = database_now_us() + REVISIT_US
 
     def mark_scanned(self, kind_name: str) -> None:
-        """Notes that a kind's whole table has been read. The next revisit clears `continue_after`, and so this note."""
         self.continue_after[kind_name] = ""
 
     def was_scanned(self, kind_name: str) -> bool:
@@ -79,7 +73,7 @@ def _to_json(progress: Progress) -> str:
 
 
 def _configured_periods() -> dict[str, int | None]:
-    """The retention settings that are set explicitly. They suffice to detect a change: the rest derive from them."""
+    """The explicit settings suffice to detect a change, because the others derive from them."""
     return {name: getattr(settings.ORBIT, name) for name in settings.ORBIT.given if name.startswith("retain_")}
 
 
@@ -111,7 +105,6 @@ class Lease:
         return self._taken is not None and self._taken.hold(self._seconds, data=_to_json(progress))
 
     def renew_if_due(self, progress: Progress) -> bool:
-        """Like `renew`, but returns True without a write if the last one was less than `RENEW_SECONDS` ago."""
         return time.monotonic() < self._renewed_at + RENEW_SECONDS or self.renew(progress)
 
     def release(self) -> None:

@@ -24,7 +24,6 @@ ANY_ROW: Final = "1 = 1"
 def oldest_rows(
     tx: Tx, table: str, id_column: str, columns: str, after: str, cutoff: int, size: int
 ) -> tuple[list[Row], Any]:
-    """Returns the next rows from before the cutoff, each as its ID and the `columns`, and the ID to continue after."""
     in_range = f"{id_column} > %s AND {id_column} < %s"
     rows = tx.rows(
         f"SELECT {id_column}, {columns} FROM {table} WHERE {in_range} ORDER BY {id_column} LIMIT {size}",
@@ -34,15 +33,11 @@ def oldest_rows(
 
 
 def last_id_if_full(rows: Sequence[Row], size: int) -> Any:
-    """Returns the ID to continue after, or None if the read returned fewer rows than it asked for."""
     return rows[-1][0] if len(rows) == size else None
 
 
 def of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[Any]:
-    """Takes pairs of a row's ID and a task's ID, and returns the IDs of the rows whose task has ended or is gone.
-
-    A task that ended after the time `as_of` counts as unfinished.
-    """
+    """Takes (row ID, task ID) pairs, and returns the rows whose task is gone or had ended by `as_of`."""
     ended_later = Q() if as_of is None else Q(finished_at__gt=as_of)
     tasks = with_ids(Task, {task_id for _, task_id in rows}).filter(Q(state__in=sorted(UNFINISHED)) | ended_later)
     unfinished = set(tasks.values_list("pk", flat=True))

@@ -103,7 +103,7 @@ _BUILT_IN_KINDS = (
         lambda: settings.ORBIT.retain_tasks_days,
         simple_kinds.find_firings,
         deleting_from("orbit_plan_firing", "id"),
-        start_after=0,  # The IDs of firings are integers.
+        start_after=0,
     ),
     Kind("deleted plans", old_tasks.dead_letters_days, deleted_plans.find, deleted_plans.delete, Scan.ONCE_PER_REVISIT),
     expiring_with_newest_task("bursts", Burst, "orbit_burst", "burst_id"),
@@ -140,7 +140,6 @@ _kinds = {kind.name: kind for kind in _BUILT_IN_KINDS}
 
 
 def register(kind: Kind) -> None:
-    """Adds a kind. Other apps call this for their own tables."""
     _kinds[kind.name] = kind
 
 

@@ -18,15 +18,12 @@ OVERLAP_US: Final = 600 * US_PER_SECOND
 
 
 class Retention:
-    """Runs retention one batch at a time, for a maintenance loop."""
-
     def __init__(self, sleep: Callable[[float], object] = time.sleep, *, lease_seconds: float = LEASE_SECONDS) -> None:
         self._sleep = sleep
         self._current_round: Iterator[Batch] | None = None
         self._lease = Lease(lease_seconds)
 
     def step(self) -> bool:
-        """Runs one batch and its pause. Returns False at the end of a round."""
         batches = self._current_round or self._new_round()
         self._current_round = None  # If the batch raises, the next step begins a new round.
         batch = next(batches, None)
@@ -38,7 +35,7 @@ class Retention:
 
     def _new_round(self) -> Iterator[Batch]:
         progress = self._lease.take()
-        if progress is None:  # Another process runs retention.
+        if progress is None:
             return
         if progress.is_revisit_due():
             progress.begin_revisit()
@@ -51,7 +48,6 @@ class Retention:
 
 
 def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator[Batch]:
-    """Yields the batches of a kind, without the rows that `progress` lets it skip, and updates `progress`."""
     match kind.scan:
         case Scan.FROM_START:
             yield from run(kind, dry_run=dry_run)
@@ -64,11 +60,7 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
 
 
 def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> Iterator[Batch]:
-    """Yields the batches from where the last round ended, and advances the kind's two positions in `progress`.
-
-    `continue_after` is where the next round starts, so it advances with every batch. `revisit_after` is where the next
-    revisit starts, so it must stop before the first *waiting* row: a row that had to stay, but may expire later.
-    """
+    """`revisit_after` must stop before the first *waiting* row, which had to stay but may expire later."""
     cutoff = cutoff_of(kind.days())
     revisit_after = progress.revisit_after.get(kind.name, kind.start_after)
     start_after = max(revisit_after, progress.continue_after.get(kind.name, kind.start_after))
@@ -76,7 +68,6 @@ def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> It
     has_passed_waiting_rows = start_after != revisit_after
     for batch in run(replace(kind, start_after=start_after), cutoff=cutoff, dry_run=dry_run):
         has_passed_waiting_rows = has_passed_waiting_rows or batch.needs_revisit
-        # The last batch has no `continue_after`. It has read every row up to the cutoff.
         if not has_passed_waiting_rows:
             progress.revisit_after[kind.name] = batch.continue_after or _first_id_at(cutoff)
         progress.continue_after[kind.name] = batch.continue_after or _first_id_at(cutoff - OVERLAP_US)

@@ -25,7 +25,6 @@ def generated_key_days() -> int | None:
 
 
 def is_configured(*setting_names: str) -> bool:
-    """Whether the operator has set any of these settings explicitly."""
     return any(name in settings.ORBIT.given for name in setting_names)
 
 
@@ -39,7 +38,7 @@ def deleted_until() -> str:
 
 
 def note_deleted(task_id: str) -> None:
-    """Raises `deleted_until` to this ID. Call it in the transaction that deletes the task or its key."""
+    """Call it in the transaction that deletes the task or its key."""
     if not ShortHistory.objects.exists():
         ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
     ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)

@@ -20,8 +20,6 @@ from tasks_app.states import REPLAYABLE
 def expiring_by_age(
     name: str, table: str, id_column: str, days: Callable[[], int], *, where: str = queries.ANY_ROW
 ) -> Kind:
-    """Defines a kind of row with a time-ordered ID that is deleted once it is old enough and matches `where`."""
-
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         matches = f"CASE WHEN {where} THEN 1 ELSE 0 END"
         rows, continue_after = queries.oldest_rows(tx, table, id_column, matches, after, cutoff, size)
@@ -31,8 +29,6 @@ def expiring_by_age(
 
 
 def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Callable[[], int]) -> Kind:
-    """Defines a kind of row with a time-ordered ID that is deleted once it is old enough and its task has ended."""
-
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         rows, continue_after = queries.oldest_rows(tx, table, id_column, "task_id", after, cutoff, size)
         return Found(queries.of_ended_tasks(rows, as_of=assumed_now(cutoff, days())), continue_after)
@@ -41,7 +37,7 @@ def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Call
 
 
 def find_schedule_positions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the positions of schedules that have not changed since the cutoff. The IDs are hashes, so all are read."""
+    """The IDs are hashes, so all rows are read."""
     select = "SELECT schedule_id, updated_at FROM orbit_schedule_position WHERE schedule_id > %s ORDER BY schedule_id"
     rows = tx.rows(f"{select} LIMIT {size}", [after])
     return Found([row_id for row_id, updated_at in rows if updated_at < cutoff], queries.last_id_if_full(rows, size))
@@ -52,12 +48,10 @@ def delete_schedule_positions(tx: Tx, row_ids: Sequence[str], cutoff: int) -> in
 
 
 def deleting_from(table: str, id_column: str, where: str = queries.ANY_ROW) -> Callable[[Tx, Sequence[Any], int], int]:
-    """Returns a `Kind.delete` for rows on which no other rows depend."""
     return lambda tx, row_ids, cutoff: queries.delete_rows(tx, table, id_column, row_ids, where)
 
 
 def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: str, id_column: str) -> Kind:
-    """Defines a kind of row that names the newest task of a debounce key or unique key, until that task has ended."""
     # A bulk replay takes a debounced task only if such a row names it.
     kept_states = sorted(REPLAYABLE) if model is Burst else []
 
@@ -81,7 +75,6 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
 
 
 def _following_unfinished_task(task_ids: Sequence[str]) -> set[str]:
-    """Returns the debounced tasks that have never started, and follow a task that has not ended."""
     followers = with_ids(Task, task_ids).filter(attempts=0, follows_id__isnull=False)
     earlier_ids = dict(followers.values_list("pk", "follows_id"))
     unfinished = set(with_ids(Task, earlier_ids.values()).filter(finished_at=None).values_list("pk", flat=True))
@@ -96,7 +89,6 @@ def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int, kept_states: Sequen
 
 
 def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:
-    """Finds the old records of scheduled runs whose tasks have ended. Their IDs are numbers that rise with time."""
     rows = PlanFiring.objects.filter(id__gt=after).order_by("id").values_list("id", "task_id", "created_at")[:size]
     old = [(firing_id, task_id) for firing_id, task_id, created_at in rows if from_datetime(created_at) < cutoff]
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
@@ -104,15 +96,12 @@ def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:
 
 
 def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the old records of calls that joined an existing task by its unique key, if that task has been deleted."""
     rows, continue_after = queries.oldest_rows(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
     existing = set(with_ids(Task, {task_id for _, task_id in rows}).values_list("pk", flat=True))
     return Found([call_id for call_id, task_id in rows if task_id not in existing], continue_after)
 
 
 def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
-    """Defines a kind of row that belongs to a merge, until the task that does the merge's work has ended."""
-
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         # One statement reads the merge and its task, because a debounced call ends one task and names the next.
         is_needed = (

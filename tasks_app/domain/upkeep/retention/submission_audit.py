@@ -21,7 +21,6 @@ SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.s
 
 
 def find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the old audit entries of submissions whose tasks have ended."""
     after = after or _stored_position()
     columns = "object_id, actor_kind, action"
     rows, _ = queries.oldest_rows(tx, "orbit_audit_entry", "audit_id", columns, after, cutoff, size)
@@ -47,7 +46,7 @@ def _stored_position() -> str:
 
 
 def save_position(audit_id: str) -> None:
-    """Stores the position. It never moves back, because another server may be further ahead."""
+    """The position never moves back, because another server may be further ahead."""
 
     def save(tx: Tx) -> None:
         # If the update changes nothing, the only row is either missing, or further ahead and the insert is ignored.

@@ -27,7 +27,6 @@ _IS_LIVE: Final = "t.state <> 'SUCCEEDED' OR t.finished_at >= %s"  # The paramet
 
 
 def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the tasks that succeeded before the cutoff, needed no attention, and are no longer needed."""
     days = short_history.succeeded_days()
     if days is None:
         return Found([], continue_after=None)
@@ -53,7 +52,7 @@ def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Deletes the tasks with their history. It skips tasks that another transaction has locked."""
+    """Skips the tasks that another transaction has locked."""
     rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
     tasks = task_trees.detach(tx, [ExpiredTask(*row) for row in rows])
     if not tasks:
@@ -87,7 +86,7 @@ def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) ->
 
 
 def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> list[str]:
-    """Returns the tasks whose parent has not succeeded before the cutoff. It may read their results again."""
+    """A parent that has not succeeded may read their results again."""
     parents = with_ids(Task, set(parent_by_task.values()) - {None})
     remaining_parent_ids = set(
         parents.exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff).values_list("pk", flat=True)
@@ -96,8 +95,7 @@ def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> li
 
 
 def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:
-    """Returns the tasks with a child that has not succeeded before the cutoff. An operator may look for its parent."""
-    # `children_sql` joins the links between parents and children, as `c`, with the children, as `t`.
+    """An operator may look for the parent of a child that has not succeeded."""
     rows = tx.rows(
         f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"
         f" WHERE c.parent_id IN ({dialect.placeholders(task_ids)}) AND ({_IS_LIVE})",
@@ -125,10 +123,7 @@ def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
 
 
 def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
-    """Returns the statements that delete the tasks' events, and the audit entries of their submissions.
-
-    The events are recorded as deleted, for the readers of the feed.
-    """
+    """Also records the events as deleted, for the readers of the feed."""
     of_tasks = f"IN ({dialect.placeholders(task_ids)})"
     events_by_task = f"orbit_event{tx.dialect.force_index('event_of_task')}"
     entries_by_object = f"orbit_audit_entry{tx.dialect.force_index('audit_of_object')}"

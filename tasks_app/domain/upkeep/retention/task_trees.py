@@ -26,7 +26,7 @@ _HAS_LINKS: Final = (
 
 
 class ExpiredTask(NamedTuple):
-    """A locked task that is about to be deleted. The fields have the names of its columns."""
+    """The fields have the names of the task's columns."""
 
     task_id: str
     state: str
@@ -87,7 +87,6 @@ def detach(tx: Tx, tasks: Sequence[ExpiredTask]) -> list[ExpiredTask]:
 
 
 def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collection[str]) -> dict[str, Ancestor]:
-    """Returns for each task the nearest ancestor that is not deleted together with it, if there is one."""
     remaining = {}
     for task_id in nearest:
         ancestor: Ancestor | None = nearest[task_id]
@@ -112,7 +111,6 @@ def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
 
 
 def _count_for_parents(tasks: Sequence[ExpiredTask], ancestors: Mapping[str, Ancestor]) -> None:
-    """Adds the outcomes of the tasks to the counts of their remaining parents, which are locked."""
     states_by_parent: dict[str, Counter[str]] = defaultdict(Counter)
     for task in tasks:
         ancestor = ancestors.get(task.task_id)

@@ -13,9 +13,8 @@ from tasks_app.states import Steps, TaskState
 
 
 def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
-    """Returns the expired tasks that no workflow needs. `parents` maps task IDs to their parents' IDs.
+    """An unsuccessful workflow keeps its children, because its replay would read them.
 
-    The children of an unsuccessful workflow are kept until it is deleted itself, because its replay would read them.
     Any other unsuccessful parent keeps those that never started, because its replay would submit them again.
     """
     if not parents:
@@ -36,10 +35,7 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
 
 
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
-    """Returns the parent's ID for each of the tasks that is a replay of a child task.
-
-    If the parent had ended before the replay, no `Child` row links the two, so this uses the row of the original.
-    """
+    """If the parent had ended before a child's replay, no `Child` row links the two, so this uses the original's."""
     first_originals = {}
     for task_id, chain in chains(task_ids, "replayed_from").items():
         if len(chain) > 1:

@@ -38,7 +38,7 @@ RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 60.0  # A server that has run this long is restarted after the shortest delay.
 STOP_SECONDS_MAX = 45.0
-OUTPUT_SECONDS_MAX = 10.0  # for passing on the last lines of a server that has exited
+OUTPUT_SECONDS_MAX = 10.0
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
 LOAD_SECONDS_MAX = 300.0  # until the first heartbeat, which follows the child's imports and precedes its migrations
 
@@ -94,7 +94,7 @@ class NodeProcess:
         self._early_output: list[str] = []  # the standard error until the first child is ready, to explain a failure
         self._ready = threading.Event()
         self._stopping = threading.Event()
-        self._ready_channel: socket.socket | None = None  # the channel of the current child, while that is ready
+        self._ready_channel: socket.socket | None = None
         self._channel_lock = threading.Lock()
         self._has_been_ready = False  # whether any child has become ready; `_ready` concerns only the current one
         self._is_login_refused = False
@@ -112,7 +112,7 @@ class NodeProcess:
             while not self._ready.wait(POLL_SECONDS):
                 if not self._thread.is_alive():
                     raise NodeDidNotStart(f"the node did not start: it {self._outcome}")
-        except BaseException:  # includes Ctrl-C
+        except BaseException:
             self.__exit__()
             raise
         return self
@@ -130,7 +130,6 @@ class NodeProcess:
             self._thread.join()
 
     def _supervise(self) -> None:
-        """Run one child after another, with growing delays. If the first never becomes ready, none follows."""
         # A child ignores SIGTERM, because it must outlast the worker. It inherits this thread's signal mask, so that
         # the signal cannot kill it while it is still starting.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -151,7 +150,7 @@ class NodeProcess:
             _log.error("the Orbit node %s; restarting it in %g seconds", self._outcome, delay)
 
     def _run_child(self) -> str:
-        """Run one child until it exits or must stop. Return how it ended, as words that follow "the node"."""
+        """Return how the child ended, as words that follow "the node"."""
         try:
             ours, theirs = socket.socketpair()
             with ours:
@@ -199,11 +198,10 @@ class NodeProcess:
                 line = raw.decode(errors="replace").rstrip()
                 if not self._has_been_ready:
                     self._early_output.append(line)
-                with errors_printed("passing on the node's output"):  # A failing callback does not end the loop.
+                with errors_printed("passing on the node's output"):
                     self._on_output(line)
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
-        """Send the setup to the child, and act on its reports until it exits or must stop."""
         progress = MigrationProgress(self._report)
         obstacles: list[str] = []
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
@@ -215,12 +213,12 @@ class NodeProcess:
                         obstacles.append(json.loads(line.removeprefix("obstacle ")))
                     case ["database" | "copy" | "restored" | "restored-copy" as kind, database_id]:
                         is_copy, is_restored = "copy" in kind, "restored" in kind
-                        self._admit(database_id, is_copy, is_restored, obstacles)  # A refusal raises ConfigError.
-                        channel.sendall(b"\n")  # admits the child
+                        self._admit(database_id, is_copy, is_restored, obstacles)
+                        channel.sendall(b"\n")
                     case ["ready"]:
                         self._has_been_ready = True
                         self._ready_channel = channel
-                        process_exit.node = OwnNode(child.pid, channel)  # so that `process_exit` can stop it
+                        process_exit.node = OwnNode(child.pid, channel)
                         channel.settimeout(READY_POLL_SECONDS)
                         self._ready.set()
                     case ["login_refused", *_]:
@@ -228,7 +226,7 @@ class NodeProcess:
                         self._on_login_refused(json.loads(line.partition(" ")[2]))
 
     def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
-        """Yield the child's lines until it exits or must stop. If it falls silent, kill it and raise _NodeHangs."""
+        """Raises _NodeHangs after killing a silent child."""
         channel.settimeout(POLL_SECONDS)
         partial_line = ""
         silent_seconds_max = LOAD_SECONDS_MAX
@@ -272,7 +270,6 @@ def _ask_to_stop(channel: socket.socket) -> None:
 
 
 def listen(host: str, ports: Iterable[int]) -> socket.socket:
-    """Listen on the first of `ports` that is free. Port 0 means any port. Raises ConfigError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     ports_in_use = []
     for port in ports:

@@ -16,7 +16,6 @@ _STANDARD_STREAMS = (0, 1, 2)  # A service manager may connect these to sockets.
 def replace_process(
     command: Sequence[str], *, environ: Mapping[str, str] = os.environ, kept_socket: int | None = None
 ) -> NoReturn:
-    """Run `command` in this process, with no socket but `kept_socket`. Raises OSError."""
     for descriptor in _open_descriptors():
         with suppress(OSError):  # It has been closed since, as the listing's own descriptor has.
             if descriptor not in _STANDARD_STREAMS and stat.S_ISSOCK(os.fstat(descriptor).st_mode):

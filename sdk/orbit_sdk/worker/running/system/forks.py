@@ -29,10 +29,7 @@ _forking = threading.local()
 
 @contextmanager
 def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
-    """Make processes that are forked during the block drop the worker's signal handlers, sockets and connections.
-
-    Forks of the main thread usually belong to the program, so they are left alone unless `in_main_thread` is set.
-    """
+    """Forks of the main thread usually belong to the program, so they are left alone unless `in_main_thread` is set."""
     _guards.append(in_main_thread)
     try:
         yield
@@ -43,7 +40,6 @@ def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
 
 @contextmanager
 def stop_signals_blocked() -> Iterator[None]:
-    """Block SIGTERM and SIGINT, so that a process started inside the block gets neither until it unblocks them."""
     if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
         yield
         return
@@ -55,7 +51,6 @@ def stop_signals_blocked() -> Iterator[None]:
 
 
 def detach_on_fork(channel: _HasDescriptor) -> None:
-    """Keep the processes that handlers fork from inheriting this socket or pipe."""
     closed = [other for other in list(_private_channels) if _descriptor(other) < 0]
     _private_channels.difference_update(closed)
     _private_channels.add(channel)
@@ -106,10 +101,7 @@ def _after_fork_in_child() -> None:
 
 
 def detach_private_descriptors() -> None:
-    """Point the descriptors given to `detach_on_fork` to the null device.
-
-    If they were closed, their Python objects could later write to a new file with the same number, or close it.
-    """
+    """Point them to the null device. If they were closed, their objects could use a new file with the same number."""
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private_channels):
         descriptor = _descriptor(channel)

@@ -18,13 +18,10 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 @dataclass(frozen=True)
 class LateState:
-    """What a child must get from its worker, because the worker sets it after it has forked the template.
-
-    That is the mark, and Orbit's environment variables, which include the server's address.
-    """
+    """What the worker sets after its template has started: the mark, and Orbit's environment variables."""
 
     environ: dict[str, str]
-    mark: tuple[int, int]  # The soft and the hard value of the limit.
+    mark: tuple[int, int]
 
     @classmethod
     def of_this_process(cls) -> Self:

@@ -12,7 +12,6 @@ from orbit_sdk.internals import python
 
 
 def follow_rotations() -> None:
-    """Make each rotating log handler notice when another process has rotated its file."""
     for handler in python.all_log_handlers():
         # Only a handler that appends can reopen its file. In the mode "w", reopening would empty the file.
         if isinstance(handler, RotatingFileHandler | TimedRotatingFileHandler) and "a" in handler.mode:
@@ -20,8 +19,6 @@ def follow_rotations() -> None:
 
 
 class _Reopener:
-    """A filter that passes every record, after it has pointed its handler to the current file."""
-
     def __init__(self, handler: logging.FileHandler) -> None:
         self._handler = handler
         self._first_deadline: int = getattr(handler, "rolloverAt", 0)  # A handler that rotates by size has none.

@@ -18,7 +18,7 @@ def resident_kib(child_pids: Iterable[int] = ()) -> int:
     pages = 0
     for pid in ("self", *child_pids):
         with suppress(OSError), open(f"/proc/{pid}/statm", "rb") as statm:  # A child may have just exited.
-            pages += int(statm.read().split()[1])  # The second field counts the resident pages.
+            pages += int(statm.read().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") // 1024
 
 

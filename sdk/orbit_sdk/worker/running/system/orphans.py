@@ -23,11 +23,7 @@ _reapers: list[_Reaper] = []
 
 
 def guard_against_orphans() -> ExitStack:
-    """Make the processes that this one starts end with it, until the returned stack is closed.
-
-    Those that start their own session are spared. Does nothing outside the main thread, where the worker is only a part
-    of a program with processes of its own.
-    """
+    """Processes with their own session are spared. Outside the main thread, the program has processes of its own."""
     guard = ExitStack()
     can_run_python = not getattr(sys, "frozen", False)
     if sys.platform == "linux" and can_run_python and threading.current_thread() is threading.main_thread():

@@ -15,7 +15,6 @@ def main(worker: int, session: int, mark: int) -> None:
 
 
 def kill_orphans(worker: int, session: int, mark: int) -> None:
-    """Kill every process in the worker's POSIX session that has its mark, except the worker itself."""
     seen = {worker}  # A worker that restarts itself keeps its id and its mark.
     # A process may start another one before it is killed, so the search is repeated until it finds no more.
     while found := [pid for pid in _all_processes() if pid not in seen and _is_orphan(pid, session, mark)]:

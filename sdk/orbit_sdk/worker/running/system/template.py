@@ -33,15 +33,13 @@ Target = Callable[[Connection], bool]  # What a child runs. It must be picklable
 
 
 class TemplateLink:
-    """The worker's end of the socket to a template."""
-
     def __init__(self, requests: socket.socket) -> None:
         requests.setblocking(True)  # The program may have set a default timeout.
         detach_on_fork(requests)
         self._requests = requests
 
     def start(self, target: Target, pipe: Connection) -> ForkedProcess:
-        """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
+        """Raises OSError or EOFError."""
         channel, other_end = Pipe()
         detach_on_fork(channel)
         with other_end:
@@ -92,7 +90,6 @@ class Template(TemplateLink):
 
 
 def prepare_to_fork() -> None:
-    """Put this process into the state that its forked children should share. Raises ConfigError."""
     require(FORK_NAMES)
     log_rotation.follow_rotations()
     _flush_output()
@@ -101,10 +98,7 @@ def prepare_to_fork() -> None:
 
 
 class ForkedProcess:
-    """A child of the template, with the part of `multiprocessing.Process` that a pool uses.
-
-    The template reports its exit code, so that stays unknown if the template has died.
-    """
+    """The template reports its exit code, so that stays unknown if the template has died."""
 
     def __init__(self, pid: int, channel: Connection) -> None:
         self.pid = pid
@@ -125,14 +119,14 @@ class ForkedProcess:
 
 
 class Forker:
-    """Forks a child for each request, and reports each child's exit. It forwards SIGTERM to the PID `signals_to`."""
+    """Runs in the template. It forwards SIGTERM to the PID `signals_to`."""
 
     def __init__(self, requests: socket.socket, keeps_exit_handlers: bool, *, signals_to: int | None = None) -> None:
         detach_private_descriptors()
         requests.setblocking(True)
         self._keeps_exit_handlers = keeps_exit_handlers
         self._requests = requests
-        self._channels: dict[int, Connection] = {}  # by the child's ID
+        self._channels: dict[int, Connection] = {}
         # Python writes to `_wakeup` when a signal such as SIGCHLD arrives, which wakes `run`.
         self._signaled, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)

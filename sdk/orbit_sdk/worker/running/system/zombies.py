@@ -32,12 +32,11 @@ class OwnChildren:
         # An *owner* is the object, such as a `Popen`, through which the program waits for a child.
         self._owners: WeakValueDictionary[int, object] = WeakValueDictionary()
         self._record_instances(subprocess.Popen)
-        self._record_instances(child_handle_class())  # the equivalent of `Popen` in `multiprocessing`
+        self._record_instances(child_handle_class())
         # Any child from before the recording may have an unrecorded owner.
         self._earlier = _all_children()
 
     def pids(self) -> set[int]:
-        """Return the children whose exit status the program may still ask for."""
         self._earlier = {pid for pid in self._earlier if Path(f"/proc/{pid}").exists()}
         pids = set(self._earlier)
         for reference in self._owners.valuerefs():
@@ -77,7 +76,6 @@ def _all_children() -> set[int]:
 
 @contextmanager
 def collecting_zombies() -> Iterator[None]:
-    """Collect adopted zombies in a thread during the block. Does nothing in a process that adopts no orphans."""
     ended = threading.Event()
     children = Path(f"/proc/self/task/{os.getpid()}/children")
     if children.exists() and (os.getpid() == 1 or _is_subreaper()):

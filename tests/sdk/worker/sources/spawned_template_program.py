@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import sqlite3
+import subprocess
 import sys
 import threading
 
@@ -16,6 +17,8 @@ match sys.argv[1]:
         threading.Thread(target=threading.Event().wait, daemon=True).start()
     case "connection":
         connection = socket.socketpair()
+    case "subprocess":
+        converter = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
     case "database":
         database = sqlite3.connect(f"{__file__}.sqlite3")
         database.execute("SELECT * FROM sqlite_master")

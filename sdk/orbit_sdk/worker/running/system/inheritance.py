@@ -40,11 +40,14 @@ class LateState:
 def unshareable_resource(*, apart_from: int) -> str | None:
     """Describe something of this process that would not work in forked children, or return None. Needs Linux.
 
-    A child has none of the threads, and shares each connection and each file's position with its siblings. The standard
-    streams and the descriptor `apart_from` are ignored.
+    A child has none of the threads, and shares each subprocess, connection and file position with its siblings. The
+    standard streams and the descriptor `apart_from` are ignored.
     """
     if len(os.listdir("/proc/self/task")) > 1:
         return "a thread"
+    with suppress(ChildProcessError):  # It has no children.
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        return "a subprocess"
     for name in os.listdir("/proc/self/fd"):
         with suppress(FileNotFoundError):  # This was the descriptor of the listing itself.
             target = os.readlink(f"/proc/self/fd/{name}")

@@ -277,7 +277,7 @@ class WorkersHub:
 
     async def _keep_ticking(self) -> None:
         while True:
-            if self._tail.is_busy and self._connections:
+            if self._tail.is_busy and self._connections and not self.dispatcher.awaits_work:
                 await asyncio.sleep(TICK_SECONDS)  # With many events, notifications must not cause extra reads.
             else:
                 quiet_seconds = QUIET_TICK_SECONDS if self._may_pause() else None

@@ -15,7 +15,8 @@ from tasks_app.observability import telemetry
 # For this long after a notification, the process sends no other. A notified server keeps polling for longer than that,
 # so it also finds the events that were not announced.
 SILENCE_SECONDS: Final = 0.5
-WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks
+WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks, on average
+WORK_BURST_SECONDS: Final = 4 * WORK_SILENCE_SECONDS  # A few tasks in quick succession are each announced.
 
 
 class Announcer:
@@ -27,12 +28,12 @@ class Announcer:
 
     def announce(self, *, adds_work: bool) -> None:
         now = time.monotonic()
-        silent_until = self._work_silent_until if adds_work else self._silent_until
+        silent_until = self._work_silent_until - WORK_BURST_SECONDS if adds_work else self._silent_until
         if now < silent_until or not settings.ORBIT.database_notify:
             return
         self._silent_until = now + SILENCE_SECONDS
         if adds_work:
-            self._work_silent_until = now + WORK_SILENCE_SECONDS
+            self._work_silent_until = max(now, self._work_silent_until) + WORK_SILENCE_SECONDS
         self._send()
 
     @contextmanager

@@ -59,7 +59,7 @@ class Server(ExitStack):
         self.start(Listener(owner.incarnation, self.pace))
 
     def serve(self) -> None:
-        hub = WorkersHub(node_id="here", relay=self.relay, admit_claim=lambda _, then: then(), load=Load())
+        hub = self.hub = WorkersHub(node_id="here", relay=self.relay, admit_claim=lambda _, then: then(), load=Load())
         self.start(hub)
         worker = self.run(self._connect(hub))
         self.callback(lambda: self.run(worker.lost()))
@@ -125,6 +125,18 @@ def test_a_task_and_its_cancellation_reach_a_quiet_server(server, tenant) -> Non
     assert "started" in server.expect("offer")
     factories.cancel(tenant, task_id)
     assert server.expect("cancel")["reason"] == "REQUESTED"
+
+
+def test_a_task_reaches_the_idle_worker_of_a_busy_server_before_its_tick(server, tenant, monkeypatch) -> None:
+    server.listen()
+    server.serve()
+    monkeypatch.setattr("workers_app.event_queries.BUSY_EVENTS", 1)
+    monkeypatch.setattr("workers_app.event_tail.LOOK_BACK_US", 60_000_000)
+    monkeypatch.setattr("workers_app.hub.TICK_SECONDS", HOUR)
+    factories.submit(tenant, delay_ms=HOUR * 1000)
+    eventually(lambda: server.hub._tail.is_busy)
+
+    assert factories.submit(tenant) == server.offered()
 
 
 def test_a_freed_permit_reaches_a_quiet_server(server, tenant, monkeypatch) -> None:

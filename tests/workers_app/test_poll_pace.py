@@ -49,7 +49,19 @@ def test_a_stream_sends_few_notifications_and_no_commit_meets_a_quiet_server(clo
             announcer.announce(adds_work=adds_work)
             assert not pace.is_quiet
 
-    assert send.call_count <= 10 * per_second
+    assert send.call_count <= 10 * per_second + 5
+
+
+def test_a_few_tasks_in_quick_succession_are_each_announced(clock, settings):
+    settings.ORBIT = replace(settings.ORBIT, database_notify=True)
+    announcer = Announcer()
+
+    with announcer.sending_with(send := Mock()):
+        for _ in range(5):
+            clock.return_value += 0.01
+            announcer.announce(adds_work=True)
+
+    assert send.call_count == 5
 
 
 async def test_a_notification_ends_the_pause_of_a_long_poll_on_a_feed(clock, monkeypatch) -> None:

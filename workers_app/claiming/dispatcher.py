@@ -158,6 +158,13 @@ class Dispatcher:
         if queue_ids:
             self.work_found(await self._pool.run(lambda: self._queues_with_work(queue_ids)))
 
+    @property
+    def awaits_work(self) -> bool:
+        """Whether a worker has run out of tasks, and other servers have not been claiming the new ones first."""
+        return self.races.is_winning and not self._last_claims.exhausted_queues.isdisjoint(
+            self._scheduler.suspended_queues()
+        )
+
     def backlogged_queues(self) -> set[str]:
         """Returns the queues whose last claim got all the tasks that it asked for, and that are not suspended.
 

@@ -35,6 +35,10 @@ class Races:
         elif expected_work and outcome.reason is EmptyReason.NO_WORK:
             self._ticks_per_poll[connection_id] = min(TICKS_PER_POLL_MAX, ticks + 1)
 
+    @property
+    def is_winning(self) -> bool:
+        return 1 in self._ticks_per_poll.values()
+
     def take_poll(self) -> bool:
         ticks_per_poll = min(self._ticks_per_poll.values(), default=1)
         is_due = self._skipped_ticks + 1 >= ticks_per_poll

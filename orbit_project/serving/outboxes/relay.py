@@ -55,7 +55,13 @@ def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
     wake = WakeUp(address_of(config.database, base=_base_of(config)))
     name = f"outbox {config.namespace}"
     outbox = Outbox(config)
-    return Loop(name, POLL_SECONDS, lambda: outbox.send(was_woken=wake.was_woken), wake=wake, load=load)
+
+    def run_round() -> bool:
+        may_have_more = outbox.send(was_woken=wake.was_woken)
+        wake.follows_single = outbox.last_seen == 1
+        return may_have_more
+
+    return Loop(name, POLL_SECONDS, run_round, wake=wake, load=load)
 
 
 def _base_of(config: OutboxConfig) -> Path:
@@ -79,6 +85,7 @@ class Outbox:
         orbit = _ThisServer(config.namespace)
         self._rounds = Rounds(self._table, orbit)
         self._pruner = Pruner(self._table, orbit.release)
+        self.last_seen = 0  # the rows of the latest round
 
     @property
     def connection(self) -> BaseDatabaseWrapper:
@@ -93,6 +100,7 @@ class Outbox:
         # Django does not manage this connection, because it is not in DATABASES.
         self.connection.close_if_unusable_or_obsolete()
         result = self._rounds.run()
+        self.last_seen = result.seen
         has_more_to_prune = self._pruner.step_if_due()
         can_wait_for_wakeup = was_woken and not result.may_have_more and result.seen < BATCH_ENTRIES_MAX
         return has_more_to_prune or result.has_more_to_erase or (result.seen > 0 and not can_wait_for_wakeup)

@@ -29,17 +29,19 @@ class WakeUp(threading.Event):
         self._listener = Listener(address)
         self._woken_at = 0.0
         self.was_woken = False  # whether a datagram ended the last wait
+        self.follows_single = False  # whether the last round had exactly one row
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for a datagram, the event or the timeout. Return False after a timeout.
 
-        Wake-ups are at least `GATHER_SECONDS` apart, so that entries in quick succession share a batch.
+        Wake-ups are at least `GATHER_SECONDS` apart, so that a stream forms batches, unless one `follows_single`.
         """
         self.was_woken = False
         if not self._listener.listen():  # The socket's name is not available, as when another relay has it.
             return super().wait(timeout)
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        super().wait(self._woken_at + GATHER_SECONDS - time.monotonic())
+        if not self.follows_single:
+            super().wait(self._woken_at + GATHER_SECONDS - time.monotonic())
         if self._listener.wait(deadline - time.monotonic(), self):  # Setting this event ends the wait.
             self._listener.clear()  # Discards further datagrams, because one round serves them all.
             self._woken_at = time.monotonic()

@@ -1,7 +1,7 @@
 """Decides when a relay without a backlog begins its next round.
 
-A single entry should be sent at once, but a stream of entries should be sent in batches. So rounds begin at least
-GATHER_SECONDS apart, and an entry that follows a quiet time does not wait. Here, a notification counts as a wake-up.
+A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
+entries, the next begins no sooner than GATHER_SECONDS later. Here, a notification counts as a wake-up.
 
 The relay calls `begin_round`, and after the round either `wait_after_work` or `wait_for_work`.
 """
@@ -70,7 +70,7 @@ class Pacer:
         if was_woken_in_vain:  # Further useless wake-ups must not make the relay run rounds without a pause.
             self._stopping.wait(self._left_of(GATHER_SECONDS))
 
-    def wait_after_work(self, *, may_have_more: bool) -> None:
+    def wait_after_work(self, *, may_have_more: bool, was_single: bool = False) -> None:
         """Pause after a round that sent something, so that further entries are gathered into one batch.
 
         If a wake-up announced that round, the pause first waits for the next wake-up. If a poll found the work, its
@@ -86,7 +86,8 @@ class Pacer:
             self._was_woken = self._wake_ups.wait(self._poll_seconds(), self._stopping)
         else:
             self._was_woken = False
-        self._stopping.wait(self._left_of(GATHER_SECONDS))
+        if not (was_single and self._was_woken):
+            self._stopping.wait(self._left_of(GATHER_SECONDS))
         if self._is_shared():  # Another instance may have a free slot, so this worker's saturation is ignored.
             return
         if not may_have_more:

@@ -166,7 +166,7 @@ class Relay:
         if is_backlog or result.has_more_to_erase or result.has_open_cancels:
             return
         if made_progress:
-            pacer.wait_after_work(may_have_more=result.may_have_more)
+            pacer.wait_after_work(may_have_more=result.may_have_more, was_single=result.seen == 1)
         else:
             # A quiet relay can poll less often, but it must still wake up to renew its lease.
             quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0

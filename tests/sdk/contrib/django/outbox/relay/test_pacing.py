@@ -68,6 +68,12 @@ def test_gathering_follows_the_slots(clock: Clock, woken_at: float, slot_free_at
     assert clock.now == pytest.approx(next_round_at)
 
 
+def test_an_entry_that_follows_a_single_one_does_not_wait(clock: Clock) -> None:
+    pacer_in_round(clock, 0.001).wait_after_work(may_have_more=False, was_single=True)
+
+    assert clock.now == 0.001
+
+
 def test_what_a_round_left_behind_needs_no_wake_up_and_no_slot(clock: Clock) -> None:
     pacer_in_round(clock, math.inf, lambda: True).wait_after_work(may_have_more=True)
 

@@ -1,7 +1,4 @@
-"""Admin pages of workers: their status, queues, versions and handlers, and the tasks that they own.
-
-Importing this module also registers tiles and lookups with the admin pages of `tasks_app`, which may not import it.
-"""
+"""Admin pages of workers. Importing this also registers tiles and lookups with `tasks_app`, which may not import it."""
 
 import json
 from collections import Counter
@@ -94,10 +91,7 @@ credentials.register_connection_lookup(_workers_with)
 
 
 def _contains(column: str, text: str) -> Q:
-    """Returns a case-sensitive substring match, which tests both LIKE and INSTR.
-
-    LIKE discards most rows much faster on MariaDB. It ignores case on SQLite, so INSTR checks the remaining rows.
-    """
+    """Matches case-sensitively. LIKE is much faster on MariaDB but ignores case on SQLite, so INSTR follows it."""
     return Q(**{f"{column}__contains": text}) & Q(GreaterThan(StrIndex(column, Value(text)), 0))
 
 
@@ -149,8 +143,6 @@ class HandlerFilter(filters.NameFilter):
 
 
 class HandlerVersionFilter(filters.NameFilter):
-    """With a handler's name, matches that version of that handler. Otherwise matches that version of any handler."""
-
     title = _("handler version")
     parameter_name = "handler_version"
 
@@ -211,10 +203,8 @@ def _is_celerys_own(name: str, version: str) -> bool:
 
 
 def _slots_text(running: int, slots: int) -> str:
-    """Returns "in use / total" for a worker's slots.
-
-    Prefetched tasks can be RUNNING without a slot, so the number in use is capped at the total. The exception is a
-    worker that has paused itself. It announces 0 slots, and the cap would hide the tasks that it is still running.
+    """Returns "in use / total". Prefetched tasks can be RUNNING without a slot, so the number is capped, except for a
+    paused worker, which announces 0 slots.
     """
     return f"{min(running, slots) if slots else running} / {slots}"
 
@@ -293,7 +283,6 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         )
         if rest := len(session.queue_names) - len(first_names):
             names = format_html("{} {}", names, _("+%(number)s more") % {"number": rest})
-        # The changelist sets `shows_namespace` on each row if the list can span several namespaces.
         return _with_note(names, columns.clipped(session.namespace)) if session.shows_namespace else names
 
     @admin.display(description=_("Version"))
@@ -323,10 +312,9 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return filters.heartbeat_age(session.seen_at, session.now_us, is_expected=session.connection_id is not None)
 
     def panel(self, target: WorkerSession, operator: Operator) -> dict[str, Any]:
-        """Returns the context of a worker's own page. The template's name for the owned tasks is `held`."""
         queue_ids = json.loads(target.queue_ids)
         queues = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
-        # Filtering by queue and state lets the query use the claim index, however many tasks are queued.
+        # The queue and state let the query use the claim index.
         owned = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id)
         owned_ids = sorted(owned.values_list("pk", flat=True))  # at most the worker's capacity
         first_tasks = Task.objects.filter(pk__in=owned_ids[:OWNED_SHOWN_MAX]).order_by("pk").prefetch_related("handler")

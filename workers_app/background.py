@@ -7,7 +7,7 @@ from workers_app import telemetry
 
 
 class Background:
-    """Starts asyncio tasks and keeps them until they end, because the event loop has only weak references to them."""
+    """Keeps asyncio tasks until they end, because the event loop has only weak references to them."""
 
     def __init__(self) -> None:
         self.tasks: set[asyncio.Task[None]] = set()

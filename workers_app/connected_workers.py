@@ -1,4 +1,4 @@
-"""Reads which workers are connected to any server and accept tasks, and which tasks have no worker to run them."""
+"""Reads which workers are connected to any server, and which tasks have no worker to run them."""
 
 import json
 from collections.abc import Collection, Sequence
@@ -23,17 +23,13 @@ from workers_app.models import WorkerSession
 
 
 def connected_workers(*namespace_ids: str) -> list[Worker]:
-    """Returns the connected sessions that have capacity, are not draining, and have a recent heartbeat.
-
-    The sessions of a killed server stay in the table for several minutes, and must not be counted as free slots.
-    """
+    """Returns the workers that accept tasks. Those of a killed server stay in the table, but have no heartbeat."""
     with reading() as tx:
         now_us = tx.now_us
     return workers_at(now_us, namespace_ids)
 
 
 def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
-    """Like `connected_workers`, for a caller that knows the database's time."""
     accepting = sessions_at(now_us).filter(capacity__gt=0, draining=False, drain_requested_at=None)
     return [
         Worker(
@@ -62,10 +58,7 @@ class ListedWorker(NamedTuple):
 def page(
     principal: Principal, queue_id: str | None, app_version: str | None, limit: int, after: str | None
 ) -> tuple[list[ListedWorker], str | None]:
-    """Returns up to `limit` connected workers, and the session ID to continue after, which is None at the end.
-
-    Raises NotFound or PermissionDenied for the queue.
-    """
+    """Returns workers, and the session ID to continue after. Raises NotFound or PermissionDenied for the queue."""
     sessions = sessions_at(database_now_us()).filter(namespace_id=principal.namespace_id, pk__gt=after or "")
     if queue_id is not None:
         sessions = sessions.filter(queue_ids__contains=queues.get(principal, queue_id).pk)
@@ -89,7 +82,6 @@ def listed(principal: Principal, sessions: Sequence[WorkerSession]) -> list[List
 
 
 def running_per_session(queue_ids: Collection[str]) -> dict[str | None, int]:
-    """Counts the running tasks of these queues by session. The index skips queued and finished tasks."""
     running = using_index(Task.objects.filter(queue_id__in=queue_ids, state=TaskState.RUNNING), "task_to_claim")
     return dict(running.values_list("session_id").annotate(tasks=Count("*")))
 
@@ -101,10 +93,7 @@ class _Silent(NamedTuple):
 
 
 def silent_workers(tenants: Tenants = None) -> AttentionSummary:
-    """Returns these applications' sessions that are marked as connected but have no recent heartbeat.
-
-    The admin site calls the sessions unresponsive. They are unrelated to the workers of `claiming/silent_workers.py`.
-    """
+    """Returns the sessions that are marked as connected but have no recent heartbeat."""
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
     silent = filter_by_tenants(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)
@@ -118,10 +107,7 @@ def silent_workers(tenants: Tenants = None) -> AttentionSummary:
 
 
 def stranded(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the (queue, handler) pairs that have due tasks but no connected worker that can run them.
-
-    Paused queues and handlers are left out, because their tasks are meant to wait.
-    """
+    """Returns the unpaused (queue, handler) pairs that have due tasks, but no connected worker that can run them."""
     busy = filter_by_tenants(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     busy_queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:

@@ -19,18 +19,15 @@ from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
 from workers_app.protocol.closing import INTERNAL_ERROR, CloseCode, Closure
 
-# Before the accept, a close code is sent as HTTP status 400, 401, 403 or 503 (see
-# `orbit_project.serving.sockets.websockets`).
+# Before the accept, a close code is sent as HTTP status 400, 401, 403 or 503.
 REFUSED_REQUEST, REFUSED_TOKEN, REFUSED_ACTION, REFUSED_NOW = 4400, 4401, 4403, 1013
 
 
 class _Refused(Exception):
-    """Refuses the handshake. The arguments are the close code and the reason."""
+    """The arguments are the close code and the reason."""
 
 
 class WorkerConsumer(AsyncWebsocketConsumer):
-    """Serves one worker's socket, as the transport of a `WorkerConnection`."""
-
     def __init__(self, hub: WorkersHub) -> None:
         super().__init__()
         self._hub = hub
@@ -43,22 +40,19 @@ class WorkerConsumer(AsyncWebsocketConsumer):
             await self.close(*refused.args)
             return
         await self.accept(SUBPROTOCOL)
-        # On a full server, this may close a connection of the application that has the most.
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
-            # Delay the refusal below, because the worker would answer an immediate one by reconnecting immediately.
+            # After an immediate refusal, the worker would reconnect immediately.
             await asyncio.sleep(limits.REFUSAL_SECONDS)
         address = (self.scope.get("client") or ("", 0))[0]
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
-            # The socket is served even if its Host header is not allowed. `welcome` warns that HTTP calls will fail.
             self._connection.opened(api_refusal=handshakes.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
             self._connection.end(CloseCode.NODE_FULL, reason)
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
-        """Waits while too many messages are unanswered, so that a worker cannot send faster than it is answered."""
         assert self._connection is not None
         await self._connection.received(text_data)
 
@@ -70,14 +64,11 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         await self.base_send({"type": "websocket.send", "text": text})
 
     async def wait_for_reader(self) -> None:
-        """Waits until the worker has read most of what was sent. Orbit's own server puts this into the scope."""
         await self.scope["wait_for_reader"]()
 
     async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
-        """Calls `connect`, then `receive` for each frame, then `disconnect`.
-
-        This replaces Channels' own loop. For each frame, that loop creates an asyncio task and closes old database
-        connections in a thread that all sockets share. It also skips `disconnect` after an error.
+        """Replaces Channels' loop, which skips `disconnect` after an error. For each frame, it also creates an asyncio
+        task, and closes old database connections in a thread that all sockets share.
         """
         self.scope, self.base_send = scope, send
         message = await receive()  # websocket.connect
@@ -93,11 +84,11 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         except Exception:
             by_socket = Closure(INTERNAL_ERROR, "internal error")
             raise
-        finally:  # This also runs after an error, so that reservations are released before their leases expire.
+        finally:
             await self.disconnect(message.get("code"), by_socket)
 
     async def _admit(self) -> Principal:
-        """Checks the handshake in the same order as the HTTP API, and returns the principal. Raises _Refused."""
+        """Checks the handshake in the same order as the HTTP API."""
         if handshakes.has_foreign_origin(self.scope):
             reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
             raise _Refused(REFUSED_ACTION, reason)

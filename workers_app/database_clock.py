@@ -1,8 +1,6 @@
-"""Estimates the database's clock from a recent reading and this machine's monotonic clock.
+"""Estimates the database's clock, only to time notices to workers.
 
-The estimate only times notices to workers (a deadline passed, a reservation expired). The database makes all decisions
-by its own clock. A reading is already old when it arrives, so the estimate can be late but never early, and a worker is
-never notified of a deadline before it has passed.
+A reading is already old when it arrives, so a worker is never notified of a deadline before it has passed.
 """
 
 import time
@@ -13,14 +11,11 @@ READING_MAX_AGE_SECONDS = 60.0
 
 
 class DatabaseClock:
-    """Uses the process's clock until the first reading arrives."""
-
     def __init__(self) -> None:
         self._offset_us = process_now_us() - time.monotonic_ns() // 1000
         self._noted_at = float("-inf")
 
     def sync(self, now_us: int) -> None:
-        """Records a reading that was just received. Of the recent readings, the one with the least delay is kept."""
         offset = now_us - time.monotonic_ns() // 1000
         now = time.monotonic()
         # A delay makes the offset smaller, so the largest is the best. It is replaced when old, as clocks drift.
@@ -29,5 +24,4 @@ class DatabaseClock:
             self._noted_at = now
 
     def now_us(self) -> int:
-        """Microseconds since the epoch."""
         return self._offset_us + time.monotonic_ns() // 1000

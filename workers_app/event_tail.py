@@ -1,14 +1,9 @@
 """Polls the events that other servers committed, and publishes them as hints.
 
-A hint never authorises anything, so the poll can be cheap and incomplete. It may miss an event that commits after newer
-events were read, which delays work by at most one cycle, because idle workers poll in each cycle anyway.
+It may miss an event that commits after newer ones were read, which delays work by at most one cycle.
 
-This process's own commits have already published their hints, so their events are skipped. They are matched by task and
-state. The task alone is not enough: a task accepted here often finishes on another server a moment later, and a local
-worker may be waiting for its permit.
-
-By the time of the poll, the server that accepted a task has usually claimed it. So an event announces work only if its
-task is still ready.
+This process's own events are skipped, by task and state. The task alone is not enough: one that was accepted here often
+finishes on another server a moment later, and a local worker may be waiting for its permit.
 """
 
 import time
@@ -26,27 +21,25 @@ from workers_app.event_queries import ROWS_MAX, Interest, TailEvent, Window, rea
 INTEREST_IDS_MAX = 250  # A filter with more ids costs as much as reading `ROWS_MAX` events.
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
 OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # long enough even if every transaction is slow
-OWN_SECONDS = 2.0  # how long a commit of this process is remembered
+OWN_SECONDS = 2.0
 
 _FREES_PERMITS = frozenset(TaskState) - LEASED
 
 
 class EventTail:
-    """The newest events of all namespaces. Call `read` in a thread, and the rest in the event loop."""
+    """Call `read` in a thread, and the rest in the event loop."""
 
     def __init__(self, load: Load = UNLOADED) -> None:
-        self.is_busy = False  # The last read found many events, so the next should be given an `Interest`.
+        self.is_busy = False
         self._load = load
         self._after: str | None = None  # the newest event id that was read
         self._needs_details = False
-        self._seen: OrderedDict[str, None] = OrderedDict()  # Recently published event ids, because reads overlap.
+        self._seen: OrderedDict[str, None] = OrderedDict()  # Reads overlap.
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def record_local(self, hint: Hint) -> None:
-        """Records a commit of this process, so that its event is not published twice."""
         if not hint.task_id or hint.kind not in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
             return
-        # The `detail` of a TASK_CHANGED hint is the task's new state.
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
         now = time.monotonic()
         self._own[hint.task_id, state] = now
@@ -58,9 +51,8 @@ class EventTail:
         return self._after is not None and event_id <= self._after
 
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
-        """Returns the events since the last read (none on the first read). `now_us` estimates the database's clock.
-
-        If there are more than `ROWS_MAX`, the oldest are skipped: a server that busy is claiming anyway.
+        """Returns the events since the last read. Beyond `ROWS_MAX`, the oldest are skipped: a server that busy is
+        claiming anyway.
         """
         look_back_us = OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US
         floor = ids.id_floor(now_us - look_back_us)
@@ -68,17 +60,13 @@ class EventTail:
             if self._after is None:
                 self._after = ids.id_floor(tx.now_us)
                 return []
-            # Start at `floor` if that is earlier, because an event with an older id may have committed since.
+            # An event with an older id may have committed since.
             window = self._window(tx, min(self._after, floor), interest)
         self._after, self.is_busy = max(self._after, window.newest_id), window.is_busy
         return window.events
 
     def _window(self, tx: Tx, after: str, interest: Interest | None) -> Window:
-        """Reads the events that match `interest`, or all events if there is none or it is too large.
-
-        Only other processes' events need details. A read leaves the details out if the previous read found no such
-        event. If this read finds one after all, it is repeated with details.
-        """
+        """Reads the events. Only those of other processes need details, so a read that finds one may be repeated."""
         if interest is not None and sum(map(len, interest)) <= INTEREST_IDS_MAX:
             return read_matching(tx, after, interest)
         has_details = self._needs_details
@@ -94,10 +82,9 @@ class EventTail:
             if event.event_id in self._seen:
                 continue
             self._seen[event.event_id] = None
-            if len(self._seen) > ROWS_MAX * 4:  # Remember the events of a few full reads.
+            if len(self._seen) > ROWS_MAX * 4:
                 self._seen.popitem(last=False)
-            # These two hints stop an attempt, so they are published even for this process's commits. A connection
-            # ignores duplicates.
+            # These two stop an attempt, so they are published even for this process's commits.
             if event.type == EventType.CANCEL_REQUESTED:
                 hints.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
@@ -107,7 +94,6 @@ class EventTail:
             hints.append(_hint(HintKind.TASK_CHANGED, event))
             if event.ready_handler_ref is not None:
                 hints.append(_hint(HintKind.WORK_ADDED, event))
-            # A task that is no longer leased may have given up a permit. A new task never had one.
             if event.state in _FREES_PERMITS and event.type != EventType.ACCEPTED:
                 hints.append(_hint(HintKind.PERMIT_FREED, event))
         return hints

@@ -1,12 +1,8 @@
-"""Manages the workers that are connected to one server, and the timers of their connections.
+"""Manages the workers that are connected to one server, with three timers:
 
-There are three timers:
-
-- `_tick`, every 100 ms unless the server is quiet: leases, deadlines and timeouts that have passed, and other servers'
-  events;
-- `_watch`, every second: sessions that were taken over, credentials that are no longer valid, paused queues and due
-  inquiries;
-- `_scan`, every scan cycle: room for urgent tasks, and work in the queues that no claim has tried in this cycle.
+- `_tick`: leases, deadlines and timeouts that have passed, and other servers' events;
+- `_watch`: sessions that were taken over, invalid credentials, paused queues and due inquiries;
+- `_scan`: room for urgent tasks, and work in the queues that no claim has tried in this cycle.
 """
 
 import asyncio
@@ -53,11 +49,7 @@ TAKEN_OVER = "the session was resumed on another connection"
 
 
 class WorkersHub:
-    """Serves the role `workers` in a server.
-
-    At shutdown, the server calls `begin_drain`, waits a limited time for `is_drained`, and calls `stop`. `admit_claim`
-    is the server's throttle for the claims of each application.
-    """
+    """Serves the role `workers`. To shut it down, call `begin_drain`, wait for `is_drained`, and call `stop`."""
 
     name = "workers"
 
@@ -74,8 +66,7 @@ class WorkersHub:
             billed_as=Use.RUNNING_TASKS,
             load=load,
         )
-        # Handshakes, periodic checks and the event tail have two dedicated threads, so they never wait behind workers'
-        # requests.
+        # Handshakes, periodic checks and the event tail must not wait behind workers' requests.
         self.watch_pool = BoundedPool("orbit-watch", threads=2, waiting_max=WATCH_WAITING_MAX)
         limits = SchedulerLimits(
             claims_at_once=configuration.claim_pool,
@@ -107,7 +98,7 @@ class WorkersHub:
         self._background = Background()
         self._stop_granting_claims: Callable[[], None] = lambda: None
         self._watch_count = 0
-        self._just_closed_inquiries = False  # The last check closed some, so the next one looks for more.
+        self._just_closed_inquiries = False
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
             telemetry.register_pool(pool)
 
@@ -161,11 +152,8 @@ class WorkersHub:
     # -- Connections
 
     def make_room_for(self, application_id: str) -> bool:
-        """Returns whether the application may open another connection.
-
-        One application may use all connections. If the server is full, this closes a connection of the application
-        that has the most, provided that it has at least two more than this one. It chooses the connection that owns
-        the fewest attempts, and among those the newest.
+        """Returns whether the application may open another connection. On a full server, this may close a connection of
+        the application that has the most.
         """
         connections = [connection for connection in self._connections.values() if not connection.has_started_closing]
         if len(connections) < settings.ORBIT.max_connections:
@@ -231,8 +219,8 @@ class WorkersHub:
     def _on_local_hint(self, hint: Hint) -> None:
         self._tail.record_local(hint)
         if hint.kind is HintKind.CAME_DUE:
-            # The task may be due because another server has expired its lease since the last tick. Ticking first marks
-            # the worker that lost the lease as silent, so that the claim does not give it the same task again.
+            # Another server may have expired the task's lease. Ticking first marks its worker as silent, so that it
+            # does not get the task again.
             for session in self._sessions():
                 if session.offers.claimant.application_id == hint.application_id:
                     session.tick(self.clock.now_us())
@@ -256,10 +244,7 @@ class WorkersHub:
                     session.offers.withdraw_withheld()
 
     def _owners(self, hint: Hint) -> list[tuple[Session, str]]:
-        """Returns the sessions that own the hint's attempt, each with the id of that attempt.
-
-        A hint from another server's event names only the task. Its `session_id` and `attempt_id` are then empty.
-        """
+        """Returns the sessions that own the hint's attempt, with its id. Another server's event names only the task."""
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
             candidates = [] if connection is None else _sessions_of([connection])
@@ -304,12 +289,7 @@ class WorkersHub:
             await self._follow_events(now_us)
 
     def _take_poll(self) -> bool:
-        """Returns whether to read the event tail now. Call it once per tick, because it uses up a pending notification.
-
-        While there are few events, the server reads them after a notification, or if it cannot rely on notifications.
-        While there are many, it reads them at every tick. But if other servers keep claiming the tasks first, those
-        reads gain little, so it skips some ticks (`claiming/races.py`), unless a client's long poll is waiting.
-        """
+        """Returns whether to read the event tail now. Call it once per tick, because it uses up a notification."""
         is_requested = self.pace.take_read()
         if not self._tail.is_busy:
             return is_requested
@@ -331,15 +311,12 @@ class WorkersHub:
             self._relay.dispatch(hint, exclude=self._on_local_hint)
             self._handle_hint(hint)
         if skipped_queues:
-            # The events of these queues were not read, and one may have added a task just as the backlog ended.
-            # Assuming that there is work costs at most one claim.
+            # An unread event may have added a task just as the backlog ended.
             self.dispatcher.work_found(skipped_queues)
 
     def _queues_to_skip(self) -> set[str]:
-        """Returns the queues for which this server needs no events about new tasks, because they have a backlog."""
         if index_bookmarks.current() is not None:
-            # Claims are starting their reads at bookmarks. They would miss a new task that sorts before a bookmark,
-            # unless the task's hint moves the bookmark back. So every event is needed.
+            # Claims would miss a new task that sorts before a bookmark, unless its hint moves the bookmark back.
             return set()
         skipped = self.dispatcher.backlogged_queues()
         for session in self._sessions():
@@ -379,10 +356,9 @@ class WorkersHub:
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
-        # A check runs once a second, so the count of checks serves as the clock for the sessions' heartbeats.
+        # A check runs once a second.
         mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
-        # Without a worker that answers inquiries, the only reason to look for due ones is to close those that nobody
-        # can answer. For that, every few checks are enough.
+        # If no worker answers inquiries, they only need closing, for which every few checks are enough.
         looks_for_inquiries = (
             mark_seen or self._just_closed_inquiries or any(session.inquiries.is_enabled for session in sessions)
         )

@@ -1,7 +1,4 @@
-"""The worker session model: what a worker announced, and which server it is connected to.
-
-A session's attempts are recorded in the task rows, not here.
-"""
+"""The model of a worker's session. Its attempts are recorded in the task rows."""
 
 from typing import Final, NamedTuple
 
@@ -18,8 +15,6 @@ CLOSE_REASON_LENGTH_MAX: Final = 255
 
 
 class Versions(NamedTuple):
-    """The versions that a worker reports. Each is empty if it is not reported."""
-
     sdk: str
     app: str
 
@@ -76,7 +71,6 @@ class WorkerSession(models.Model):
         ]
         indexes = [
             models.Index(fields=["namespace", "session_id"], name="worker_session_in_namespace"),
-            # Lets pruning find disconnected sessions, oldest first.
             models.Index(fields=["disconnected_at"], name="worker_session_to_prune"),
         ]
 

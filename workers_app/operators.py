@@ -27,14 +27,13 @@ class Right(Enum):
 def drain_session(
     operator: Operator, namespace_id: str, session_id: str, *, connection_id: str | None, reason: str
 ) -> bool:
-    """Requests a drain of the connection that the operator saw. Its server starts the drain within a second.
+    """Requests a drain of the connection that the operator saw, and returns False if one was already requested.
 
-    Returns False if a drain was already requested. Raises PermissionDenied or NotFound, or RevisionConflict if that
-    connection no longer owns the session.
+    Raises PermissionDenied or NotFound, or RevisionConflict if that connection no longer owns the session.
     """
     operator.require(Right.DRAIN)
     reason = clean_reason(reason)
-    require_own_namespace(operator, namespace_id, ABSENT)  # Another tenant's session is reported as not found.
+    require_own_namespace(operator, namespace_id, ABSENT)
 
     def run(tx: Tx) -> bool:
         session = WorkerSession.objects.select_for_update().filter(pk=session_id, namespace_id=namespace_id).first()
@@ -48,10 +47,7 @@ def drain_session(
 
 
 def drain_for(principal: Principal, session_id: str, *, actor: Actor, reason: str | None) -> WorkerSession:
-    """Requests a drain for a client of the API, and returns the session.
-
-    Raises NotFound unless the worker is connected, and PermissionDenied unless all its queues are in the scope.
-    """
+    """Requests a drain for a client of the API. Raises NotFound or PermissionDenied."""
 
     def run(tx: Tx) -> WorkerSession:
         connected = sessions_at(tx.now_us).filter(pk=session_id, namespace_id=principal.namespace_id)
@@ -78,10 +74,8 @@ def _request_drain(tx: Tx, session: WorkerSession, actor: Actor, reason: str | N
 
 
 def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
-    """Counts each session's attempts that ended with a lost lease. Sessions with none are omitted.
-
-    Attempts are not indexed by session, because that index would slow down every start. The query searches the newest
-    `ATTEMPTS_SCANNED_MAX` starts of all workers instead, so it counts only recent losses.
+    """Counts each session's recent lost leases. An index of attempts by session would slow down every start, so only
+    the newest attempts are searched.
     """
     if not session_ids:
         return {}

@@ -1,16 +1,13 @@
-"""Decides when a server may stop polling for events (docs/internals/decisions/dispatch.md).
+"""Decides when a server may stop polling for events.
 
-Polling the event table is wasteful while nothing happens, so on PostgreSQL a process announces its events with a
-notification. The *listener* (`orbit_project/serving/listener.py`) receives these and reports them here.
-
-A server must still poll (`must_poll`) in three cases:
+On PostgreSQL, a process announces its events with a notification, which a *listener* reports here. A server must still
+poll in three cases:
 
 - The listener has not shown lately that it works (`trust_for`).
 - Events have just arrived (`expect_events`). Their sender skips notifications for a moment, so more may follow.
 - A poll has found events that nothing had announced (`note_events`).
 
-Otherwise it reads only when it is notified. If it also has nothing else to do, it is *quiet*, and its timers wait
-longer. All code here runs on the event loop.
+Otherwise, if it has nothing else to do, it is *quiet*, and its timers wait longer.
 """
 
 import asyncio
@@ -21,8 +18,7 @@ from typing import Final
 
 from tasks_app.runtime.announcements import SILENCE_SECONDS
 
-# After a notification, its sender sends none for `SILENCE_SECONDS`, so polling must continue for longer than that. This
-# also covers the time for which each read looks back for events that committed late.
+# Polling must outlast the sender's silence after a notification, and the look back for events that committed late.
 ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS
 DISTRUST_SECONDS: Final = 300.0  # How long polling continues after events that no notification announced.
 OWN_SECONDS: Final = 2.5  # Events found this soon after this server has sent a notification may be its own.
@@ -30,15 +26,13 @@ LATE_SECONDS: Final = 0.25  # A poll can find an event just before its notificat
 
 
 class PollPace:
-    """Tracks whether notifications can be trusted, and wakes the timers of the polls. Times are monotonic."""
-
     def __init__(self) -> None:
         self._timers: list[PollTimer] = []
-        self._trusted_until = -inf  # Until then, the listener is known to work.
+        self._trusted_until = -inf
         self._active_until = -inf  # Until then, the timers keep their normal interval.
-        self._expected_until = -inf  # Until then, more events may follow without a notification of their own.
-        self._announced_at = -inf  # when this server last sent a notification
-        self._unannounced_at = -inf  # when a poll last found events that nothing had announced
+        self._expected_until = -inf
+        self._announced_at = -inf  # by this server
+        self._unannounced_at = -inf
         self._is_read_due = False
 
     @property
@@ -47,7 +41,6 @@ class PollPace:
 
     @property
     def must_poll(self) -> bool:
-        """Whether another process may commit events without a notification."""
         polls_until = max(self._expected_until, self._unannounced_at + DISTRUST_SECONDS)
         now = monotonic()
         return now < polls_until or now >= self._trusted_until
@@ -64,10 +57,7 @@ class PollPace:
         return self._timers[-1]
 
     def trust_for(self, seconds: float) -> None:
-        """Relies on notifications for that long. 0 resumes polling.
-
-        Whenever trust begins or ends, the server polls for a while, because it may have missed a notification.
-        """
+        """Relies on notifications for that long. When trust begins or ends, one may have been missed."""
         was_trusted = monotonic() < self._trusted_until
         self._trusted_until = monotonic() + seconds
         trust_ends = not seconds
@@ -80,7 +70,6 @@ class PollPace:
         self.note_activity()
 
     def note_own_notification(self) -> None:
-        """Records that this server has announced events, so that `note_events` does not take them for unannounced."""
         self._announced_at = monotonic()
         self.note_activity()
 
@@ -90,7 +79,7 @@ class PollPace:
             timer.resume()
 
     def note_notification(self) -> None:
-        # If a poll has only just found events that seemed unannounced, this is their notification. End the distrust.
+        # This is the notification of events that a poll has only just found.
         if monotonic() - self._unannounced_at < LATE_SECONDS:
             self._unannounced_at = -inf
         self.expect_events()
@@ -98,13 +87,8 @@ class PollPace:
             timer.hurry()
 
     def note_events(self) -> None:
-        """Records that a poll has found events.
-
-        If nothing announced them, their writer's next ones will not be announced either, so polling continues for
-        `DISTRUST_SECONDS`.
-        """
-        # A notification makes `must_poll` true, so if it is false, none has arrived. The events are then unannounced,
-        # unless they may be this server's own.
+        """Records that a poll has found events. If they were unannounced, their writer's next will be too."""
+        # A notification would have made `must_poll` true.
         if not self.must_poll and monotonic() - self._announced_at > OWN_SECONDS:
             self._unannounced_at = monotonic()
         self.expect_events()
@@ -115,10 +99,7 @@ class PollTimer:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
-        """Waits for `seconds`, or for `quiet_seconds` if that is given. `hurry` ends either wait.
-
-        `resume` ends only the quiet wait, and the normal wait for `seconds` then begins.
-        """
+        """Waits for `quiet_seconds` if given, or else for `seconds`. `resume` changes to the latter wait."""
         self._resumed.clear()
         needs_normal_wait = True
         if quiet_seconds is not None and not self._hurried.is_set():

@@ -1,7 +1,4 @@
-"""Checks the sessions of a server's connections against the database. `hub.py` does so every second, in a thread.
-
-This is how a server learns what other processes have changed, such as a revoked credential or a resumed session.
-"""
+"""Checks a server's sessions against the database, to learn of changes such as a revoked credential."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -19,7 +16,7 @@ from tasks_app.rules.inquiries import Subject
 from tasks_app.states import Action
 from workers_app.models import WorkerSession
 
-SEEN_EVERY_SECONDS = 5  # the interval of the heartbeats
+SEEN_EVERY_SECONDS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,9 +29,9 @@ class Connected:
 @dataclass(frozen=True, slots=True)
 class WatchReport:
     now_us: int
-    taken_over: frozenset[str]  # connections that no longer own their session
-    unauthorised: frozenset[str]  # connections whose credential was revoked, has expired or has lost permissions
-    drain_requested: frozenset[str | None]  # connections that an operator asked to drain
+    taken_over: frozenset[str]  # These three have connection ids.
+    unauthorised: frozenset[str]
+    drain_requested: frozenset[str | None]
     paused_queues: frozenset[str]
     due_inquiries: frozenset[Subject]
     newest_event_id: str  # empty if there is none
@@ -43,11 +40,7 @@ class WatchReport:
 def watch(
     connected: Sequence[Connected], *, reserved_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
-    """Checks all connections of a server at once, and reports what the hub must act on.
-
-    `reserved_queues` are those in which the connections have reservations; the report names the paused ones.
-    `mark_seen` also writes the sessions' heartbeats, and `inquiries` also looks for due inquiries.
-    """
+    """Checks all connections at once. `mark_seen` also writes their heartbeats."""
     with reading() as tx:
         principals, rows = _read_by_credential(tx, connected)
         now_us = tx.now_us
@@ -91,7 +84,7 @@ def _read_by_credential(
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
-    """Reads a credential's principal, or None if workers may no longer use it, and its sessions, in one statement."""
+    """Reads a credential's principal, or None if workers may no longer use it, and its sessions."""
     credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
         "SELECT s.session_id, s.connection_id, s.drain_requested_at,"
@@ -101,7 +94,7 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
         f" WHERE s.session_id IN ({placeholders(session_ids)})",
         [*params, *session_ids],
     )
-    if not rows:  # The sessions were deleted, so the join has no row for the credential either. Read it alone.
+    if not rows:  # The sessions were deleted, so the join has no row for the credential either.
         return _principal_if_permitted(tx, tx.rows(credential, params)), []
     # Each row has the session's columns and then the credential's, which are NULL if the join found none.
     split = len(_WatchedRow._fields)
@@ -114,8 +107,7 @@ def _revive_and_find_taken_over(connected: Sequence[Connected], rows: Sequence[_
     taken_over = set()
     for connection in connected:
         owner = owners.get(connection.claimant.session_id, "")  # "" if the session was deleted
-        # Without an owner, the session was marked as disconnected because its heartbeats had stopped. That happens
-        # while this server cannot reach the database, although the worker is still connected.
+        # Its heartbeats had stopped, as happens while this server cannot reach the database.
         if owner is None:
             _revive(connection)
         elif owner != connection.connection_id:

@@ -1,9 +1,7 @@
-"""Opens, resumes, closes and deletes worker sessions. `session_checks.py` checks the open ones.
+"""Opens, resumes, closes and deletes worker sessions.
 
-A session's row names the one connection that owns it. When a worker resumes the session, the previous owner is closed
-as taken over, immediately on the same server and within a second on another.
-
-If it is unknown whether a commit succeeded (`on_unknown`), the transactions here run again, as they are safe to repeat.
+A session's row names the one connection that owns it. When a worker resumes the session, the previous owner is closed,
+at once on the same server and within a second on another.
 """
 
 import json
@@ -31,15 +29,13 @@ from workers_app.models import CLOSE_REASON_LENGTH_MAX, WorkerSession
 from workers_app.protocol.client_messages import Capability, Hello
 from workers_app.protocol.closing import Closure
 
-DEAD_AFTER_SECONDS = 120  # A session without a heartbeat for this long is marked as disconnected.
+DEAD_AFTER_SECONDS = 120  # without a heartbeat
 PRUNE_AFTER_SECONDS = 24 * 3600
 PRUNE_BATCH = 200
 
 
 @dataclass(frozen=True, slots=True)
 class OpenedSession:
-    """A session as `hello` has left it. `now_us` is the database's time."""
-
     session_id: str
     resumed: bool
     capabilities: dict[int, Capability]
@@ -49,11 +45,7 @@ class OpenedSession:
 
 
 def open_session(principal: Principal, hello: Hello, *, node_id: str, connection_id: str) -> OpenedSession:
-    """Creates a session, or resumes the one in `hello` if it has the same credential and has not expired.
-
-    Raises NotFound if a queue is not in the namespace, PermissionDenied if a queue is out of scope or the credential
-    may not consume, and Unauthenticated if the credential is no longer valid.
-    """
+    """Creates a session, or resumes the one in `hello`. Raises NotFound, PermissionDenied or Unauthenticated."""
     queue_ids = _queue_ids(principal, hello.queues)
     capabilities = _register_handlers(principal.namespace_id, hello)
     # Generated outside the transaction, so that a retry after a lost COMMIT finds its own row and resumes it.
@@ -79,14 +71,12 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             "seen_at": tx.now_us,
             "disconnected_at": None,
         }
-        # A row with `new_id` exists only if an earlier run of this transaction has committed after all.
         resumable_ids = [hello.session_id, new_id] if hello.session_id else [new_id]
         for session_id in resumable_ids:
             session = WorkerSession.objects.select_for_update().filter(pk=session_id, **owner).first()
             if session is None:
                 continue
             old_and_new_queues = sorted({*json.loads(session.queue_ids), *queue_ids})
-            # A session that still owns tasks can always be resumed.
             owned = held_by_session(tx, session_id, old_and_new_queues)
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
@@ -108,10 +98,9 @@ def _queue_ids(principal: Principal, names_or_ids: Sequence[str]) -> tuple[str, 
 
 
 def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
-    """Returns the worker's handlers by the ids of their rows (`handler_ref`).
+    """Returns the worker's handlers by `handler_ref`, of which tasks with recorded steps have their own.
 
-    A handler has one row for its tasks with recorded steps, and one for the others. Only a worker that supports steps
-    gets both ids. Missing rows are created now, so that the worker can claim a handler's first task.
+    Missing rows are created now, so that the worker can claim a handler's first task.
     """
     capabilities, handlers = {}, list(hello.capabilities())
     step_variants = (False, True) if hello.steps else (False,)
@@ -122,10 +111,7 @@ def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]
 
 
 def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
-    """Raises unless the credential may consume all of these queues.
-
-    Deleted queues are allowed, so that a worker that reconnects keeps serving its other queues.
-    """
+    """Checks the queues. Deleted ones are allowed, so that a worker that reconnects keeps serving the others."""
     principal.require(Action.WORKERS_CONSUME)
     in_namespace = Queue.objects.filter(pk__in=queue_ids, namespace_id=principal.namespace_id)
     known = set(in_namespace.values_list("pk", flat=True))
@@ -143,12 +129,10 @@ def update_capacity(session_id: str, connection_id: str, *, capacity: int, drain
 def close_session(
     session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = (), closure: Closure | None = None
 ) -> bool:
-    """Marks the session as disconnected, releases its unstarted reservations, and stores why the server closed it.
+    """Marks the session as disconnected, and releases its unstarted attempts.
 
-    Returns False if a new connection, on any server, has already resumed the session. The new connection's `welcome`
-    told the worker about the reservations that existed at that moment, so the worker keeps them. Only the reservations
-    that were made after that moment are released. Closing and resuming both lock the session's row, so a reservation is
-    never both listed in a `welcome` and released.
+    Returns False if another connection has resumed it. The worker then keeps the reservations in that `welcome`.
+    Closing and resuming both lock the session's row, so no reservation is both listed and released.
     """
     session = WorkerSession.objects.filter(pk=session_id)
 
@@ -160,8 +144,7 @@ def close_session(
         if unstarted and not closed_rows:
             resumed_session = session.select_for_update().first()
             if resumed_session is not None:
-                # The old connection's server keeps claiming for it until it detects the takeover, up to a second later.
-                # Ids are ordered by time, so this id separates those reservations from the ones in the `welcome`.
+                # The old connection's server claims for it until it detects the takeover, up to a second later.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed_session.connected_at))
                 to_release = [ref for ref in unstarted if ref.unsent or ref.attempt_id >= first_id_after_resume]
         if to_release:
@@ -185,10 +168,7 @@ def _store_closure(tx: Tx, session: QuerySet[WorkerSession], closure: Closure) -
 
 
 def prune() -> int:
-    """Deletes a batch of sessions that disconnected long ago. Attempts keep their session ids.
-
-    A session that has had no heartbeat for minutes counts as disconnected since its last heartbeat.
-    """
+    """Deletes a batch of sessions that disconnected long ago. Attempts keep their session ids."""
 
     def run(tx: Tx) -> int:
         without_heartbeat = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)

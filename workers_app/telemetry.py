@@ -77,7 +77,6 @@ def connection_closed(*, session_id: str | None, code: int, reason: str) -> None
 
 
 def connection_lost(*, session_id: str | None, reserved: int, running: int) -> None:
-    """Logs a disconnect. The `reserved` attempts were released; the `running` ones keep their leases."""
     _log.info("connection lost", session_id=session_id, reserved=reserved, running=running)
 
 
@@ -90,7 +89,6 @@ def failed(what: str, error: BaseException) -> None:
 
 
 def is_busy(error: BaseException) -> bool:
-    """Whether the error is temporary, so that the same request can be retried later."""
     return isinstance(error, PoolSaturated) or is_database_unavailable(error)
 
 

@@ -1,8 +1,4 @@
-"""Makes room for urgent tasks in a STRICT namespace by revoking unstarted reservations of full sessions.
-
-A session is *full* if it has no capacity left. A task that yields is queued again after a short delay. The transaction
-in `tasks_app/domain/tasks/claims/yields.py` decides which reservations yield.
-"""
+"""Makes room for urgent tasks in a STRICT namespace, by revoking reservations of sessions without free capacity."""
 
 import asyncio
 from collections.abc import Iterable
@@ -24,7 +20,7 @@ from workers_app.protocol.server_messages import RevokeReason
 
 
 class Yields:
-    """Runs the checks, one per session at a time. It belongs to the event loop; transactions use the claim pool."""
+    """Runs the checks, one per session at a time."""
 
     def __init__(self, *, dispatcher: Dispatcher, pool: BoundedPool, load: Load = UNLOADED) -> None:
         self._load = load
@@ -35,10 +31,7 @@ class Yields:
         self._check_again: set[Session] = set()
 
     def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
-        """Checks the full sessions that could run the new task and own a less urgent reservation.
-
-        `hint` announces the task. If its `handler_ref` is 0, the handler is unknown, and any session may have it.
-        """
+        """Checks the sessions that could run the new task. A `handler_ref` of 0 means that its handler is unknown."""
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:
@@ -52,7 +45,7 @@ class Yields:
                 self._check(session)
 
     def scan(self, sessions: Iterable[Session]) -> None:
-        """Checks every full session with a reservation: urgent work may have been accepted on another server."""
+        """Checks every session, because urgent work may have been accepted on another server."""
         for session in sessions:
             if session.offers.reservations_that_could_yield():
                 self._check(session)
@@ -65,8 +58,8 @@ class Yields:
             self._background.spawn(self._run_check(session))
 
     async def _run_check(self, session: Session) -> None:
-        # An error is only logged, because the next scan checks again. If the transaction committed despite the error,
-        # the session drops the yielded reservations when their leases expire.
+        # The next scan checks again. If the transaction committed despite an error, the session drops the yielded
+        # reservations when their leases expire.
         await logging_errors(self._make_room(session), "yield")
         self._checking.remove(session)
         if session in self._check_again:
@@ -81,7 +74,6 @@ class Yields:
         free_urgent_slots = session.offers.free_urgent_slots
         limit = min(len(refs), settings.ORBIT.claim_batch)
         urgent_tasks_max = urgent_limit(free_urgent_slots, [attempt.priority for attempt in unstarted])
-        # This describes the waiting tasks to compare with the reservations. The check does not claim them.
         request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent_tasks_max)
         yielded = await self._pool.run(
             lambda: yields.yield_reservations(request, refs, free_urgent_slots=free_urgent_slots),
@@ -100,16 +92,13 @@ class Yields:
 
 
 def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
-    """Whether a new task is urgent enough to replace a reservation. An unknown priority counts as enough."""
     return new_priority is None or new_priority - reserved_priority >= settings.ORBIT.yield_min_delta
 
 
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:
-    """Returns how many tasks above priority 0 a check must read, given the priorities of the reservations.
+    """Returns how many urgent tasks a check must read, given the priorities of the reservations.
 
-    An urgent task needs a free urgent slot or the place of another urgent reservation. A check reads only a few tasks,
-    the most urgent first. If it read urgent tasks that cannot be placed, it might never reach the normal tasks for
-    which the worker keeps slots. None means no limit.
+    If it read urgent tasks that cannot be placed, it might never reach the normal tasks for which slots are kept.
     """
     if free_urgent_slots is None:
         return None

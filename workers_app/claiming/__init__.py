@@ -1,7 +1,10 @@
-"""Decides which connection may claim tasks next, and runs the claims. Begin with `scheduler.py`.
+"""Decides which connection may claim tasks next, and runs the claims. Start with `ClaimScheduler`.
 
-A connection *requests* tasks, and the scheduler gives it a *turn* to claim. Work is *announced* to resume the
-waitlists that an empty claim has suspended. A worker's *peers* are the other workers that could run its tasks, and
-its *share* is the part of the waiting tasks that it need not *leave* to them. A claim is *lent* if it runs in a
-transaction that has another purpose.
+A connection *requests* tasks, and the scheduler gives it a *turn* to claim. Connections whose claims would find the
+same tasks share a *waitlist*. An empty claim suspends it, until work is *announced* or the next *cycle*
+(`ORBIT_SCAN_CYCLE_MS`) begins. A claim is *speculative* if no work is expected, and a connection is *paced* once it has
+used up a cycle's speculative claims.
+
+A worker's *peers* could run its tasks too, and its *share* is the part of the waiting tasks that it need not *leave* to
+them. A claim is *lent* if it runs in a transaction that has another purpose.
 """

@@ -1,11 +1,7 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A connection calls `want`, and later gets its tasks through `deliver`. It never waits for a claim.
-
-To save a commit, the dispatcher can lend a claim to a transaction that runs anyway: the one that finishes the worker's
-previous attempts (`combined_claim`), or the one that accepts a task for an idle worker (`claim_for_new_work`).
-
-Only the claim itself runs in a thread. All other code here runs on the event loop.
+To save a commit, a claim can be lent to the transaction that finishes the worker's attempts, or to one that accepts a
+task for an idle worker. Only the claim itself runs in a thread.
 """
 
 import asyncio
@@ -35,9 +31,9 @@ from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.event_queries import Interest
 
-# The throttle. It takes an application's id and a function, which it calls once the application may claim again.
+# The throttle, which calls the function once the application may claim again.
 Admit = Callable[[str, Callable[[], None]], object]
-# A claim for the caller to run in its own transaction, and a future for the outcome: None if it failed or did not run.
+# The future's result is None if the claim failed or did not run.
 LentClaim = tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]]
 
 _TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
@@ -62,13 +58,12 @@ class Dispatcher:
         self._running_attempts = running_attempts
         self._claim = claim
         self._queues_with_work = with_work
-        self._registrations: dict[str, Registration] = {}  # by connection
+        self._registrations: dict[str, Registration] = {}
         self._last_claims = LastClaims(scheduler)
         self._peers = Peers()
         self.races = Races()
-        # How long a task that a claim has left to other workers may wait before this worker takes it after all.
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
-        self._credits: Credits = {}  # The state of the weighted round robin among the queues of STRICT namespaces.
+        self._credits: Credits = {}
         self._running_claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_dispatch_scheduled = False
@@ -76,7 +71,6 @@ class Dispatcher:
     # -- Connections
 
     def register(self, connection: WorkerConnection, claimant: Claimant) -> None:
-        """Adds a connection. Nothing is claimed for it until it calls `want`."""
         spreading = Spreading(claimant, self._peers, self._patience_seconds)
         self._registrations[connection.connection_id] = Registration(connection, claimant, spreading)
         self._scheduler.register(connection.connection_id, claimant)
@@ -95,10 +89,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
-        """Records that the connection can take `capacity` more tasks. Call it whenever that number changes.
-
-        At most `urgent_capacity` of them may have a priority above 0. None means no limit.
-        """
+        """Records that the connection can take `capacity` more tasks, at most `urgent_capacity` of them urgent."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return
@@ -108,7 +99,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def _notice_free_slot(self, registration: Registration, capacity: int) -> None:
-        # A worker fills its slots before its reserve, so a slot is free if it wants more than the reserve can take.
+        # A worker fills its slots before its reserve.
         if capacity > registration.connection.reserve:
             self._last_claims.slot_freed(registration.claimant)
 
@@ -150,9 +141,8 @@ class Dispatcher:
         self._dispatch_soon()
 
     async def scan_unpolled_queues(self) -> None:
-        """Looks for work, with one query, in the queues that workers with many queues could not poll in this cycle.
-
-        Hints announce accepted tasks, but not tasks that became due or were released on another server.
+        """Looks for work in the queues that paced workers could not poll. No hint announces tasks that became due or
+        were released on another server.
         """
         queue_ids = self._scheduler.unpolled_queues()
         if queue_ids:
@@ -166,10 +156,7 @@ class Dispatcher:
         )
 
     def backlogged_queues(self) -> set[str]:
-        """Returns the queues whose last claim got all the tasks that it asked for, and that are not suspended.
-
-        They need no hint, because the next free slot causes a claim anyway.
-        """
+        """Returns the queues that need no hint, because the next free slot causes a claim anyway."""
         return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
@@ -187,7 +174,6 @@ class Dispatcher:
     # -- Claims in the claim pool
 
     def _dispatch_soon(self) -> None:
-        """Dispatches once per event loop iteration, after the scheduler has received all its events."""
         if not self._is_dispatch_scheduled:
             self._is_dispatch_scheduled = True
             asyncio.get_running_loop().call_soon(self._dispatch)
@@ -197,7 +183,7 @@ class Dispatcher:
         now = time.monotonic()
         wake_up_at = self._scheduler.next_wake_up(now)
         is_claim_due = wake_up_at is not None and wake_up_at <= now
-        # Counting the running attempts walks over all connections, so it is skipped unless a claim is due.
+        # Counting the running attempts walks over all connections.
         running_attempts = self._running_attempts() if is_claim_due else {}
         for turn in self._scheduler.take_turns(now, running_attempts):
             self._begin(turn, self._run_in_pool)
@@ -219,15 +205,13 @@ class Dispatcher:
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
         """Lends the next claim, if it is for a connection whose attempts are about to end.
 
-        `ended` counts those attempts by connection id. The caller runs the claim in the transaction that ends them,
-        answers the workers, and then sets the outcome. That transaction may make the next task of a sequence ready
-        in one of `successor_queues`, so those queues are resumed first.
+        `ended` counts those by connection. The caller answers the workers before it sets the outcome. Its transaction
+        may make the next task of a sequence ready in one of `successor_queues`.
         """
         for queue_id in successor_queues:
             self._scheduler.announce_work(queue_id=queue_id)
         for connection_id in ended.keys() & self._registrations.keys():
             registration = self._registrations[connection_id]
-            # The worker's load falls, so it may now take tasks that its claims had left to less busy workers.
             registration.spreading.attempts_ended(ended[connection_id], time.monotonic())
             self._last_claims.shares_changed(registration.claimant)
         for connection_id, count in ended.items():
@@ -243,8 +227,7 @@ class Dispatcher:
         capacity = registration.connection.capacity_after(ended)
         if not capacity:
             return None
-        # A finish may free the permit that a queue waits for. The hint about that permit comes only after the commit,
-        # which is too late for a claim in the same transaction. So resume those queues now.
+        # A finish may free a permit, but its hint comes only after the commit, which is too late for this claim.
         limited_queues = self._last_claims.limited_queues
         for queue_id in limited_queues.intersection(registration.claimant.queue_ids):
             self._scheduler.announce_work(queue_id=queue_id)
@@ -263,7 +246,7 @@ class Dispatcher:
         return None if turn is None else self._lend(turn)
 
     def _lend(self, turn: ClaimTurn, *, ended: int = 0) -> LentClaim:
-        """Begins a claim that the caller runs. It counts as running until the caller sets the returned future."""
+        """Begins a claim that counts as running until the caller sets the returned future."""
         outcome: asyncio.Future[ClaimOutcome | None] = asyncio.get_running_loop().create_future()
         request = self._begin(turn, run=lambda request: outcome, ended=ended)
         return request, outcome
@@ -287,10 +270,9 @@ class Dispatcher:
         return in_order
 
     def _throttle(self, application_id: str) -> None:
-        """Gives the application no further turn until the throttle admits it, which is usually at once.
+        """Gives the application no further turn until the throttle admits it.
 
-        The throttle delays the application's next claim, not the one that has just begun. That claim already counts
-        towards the server's limit of running claims, so delaying it would also delay other applications.
+        The claim that has just begun is not delayed, because it counts towards the server's limit of running claims.
         """
         self._scheduler.set_throttled(application_id, is_throttled=True)
         self._admit(application_id, partial(self._end_throttling, application_id))
@@ -302,7 +284,7 @@ class Dispatcher:
     async def _await_claim(
         self, turn: ClaimTurn, allocate: Allocate, connection: WorkerConnection, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
-        """Awaits a claim and reports its end, even if it raises. Otherwise it would count as running forever."""
+        """Reports a claim's end even if it raises, or it would count as running forever."""
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
         try:
@@ -330,7 +312,7 @@ class Dispatcher:
             connection.deliver(offers)  # A connection that has closed releases them.
 
     def _report_to_scheduler(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        # If the claim stopped before it had seen all tasks, announce work, so that the queues are not suspended.
+        # Keep the queues from being suspended.
         if outcome.may_have_more:
             for queue_id in turn.queue_ids:
                 self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
@@ -346,11 +328,9 @@ class Dispatcher:
 
     def _set_timers_to_claim_again(self, turn: ClaimTurn, outcome: ClaimOutcome, *, prefetches: bool) -> None:
         """Arranges another claim for tasks that the worker may take after some time, which no hint would announce."""
-        # If the other workers do not take the tasks that were left to them, this worker must. A worker that prefetches
-        # needs no timer: it leaves tasks only when its slots are full, so its next finish causes a claim.
+        # A worker that prefetches leaves tasks only when its slots are full, so its next finish causes a claim.
         if outcome.left_to_others and not prefetches:
             self._claim_again_after(self._patience_seconds + _TIMER_SLACK_SECONDS, turn)
-        # A start rate or a hold allows the next start at `retry_at`.
         if outcome.retry_at is not None:
             seconds = (outcome.retry_at - self._database_now_us()) / US_PER_SECOND
             if seconds < self._scheduler.limits.cycle_seconds:  # Otherwise the next cycle claims first.
@@ -371,7 +351,6 @@ class Dispatcher:
         telemetry.EMPTY_ANSWERS.set(occupancy.empty_answers)
 
     def shut_down(self) -> None:
-        """Cancels waiting requests. Running claims finish, and their connections release the tasks."""
         self._scheduler.shut_down()
         if self._wake_up is not None:
             self._wake_up.cancel()

@@ -1,7 +1,6 @@
 """Remembers why claims got fewer tasks than they asked for, and announces work as soon as that reason is gone.
 
-When a task ends in a queue that has reached its `max_running`, the next should start at once. In a queue that is simply
-empty, a claim would be wasted. Only the reason tells the two apart.
+A finish in a queue at its `max_running` is worth a claim, and one in an empty queue is not.
 """
 
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
@@ -16,16 +15,12 @@ _QUEUE_LIMIT_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, Empty
 class LastClaims:
     def __init__(self, scheduler: ClaimScheduler) -> None:
         self._scheduler = scheduler
-        # The claim got all the tasks that it asked for.
         self.backlogged_queues: set[str] = set()
         # The claim asked for more tasks than there were, so a worker may be idle.
         self.exhausted_queues: set[str] = set()
-        # A limit may have stopped the claim.
         self.limited_queues: set[str] = set()
         self.limited_applications: set[str] = set()
-        # The next task's fairness key has been slow lately, so the task must not be prefetched.
         self._queues_needing_free_slot: set[str] = set()
-        # The claim had room for more tasks, but left them to less busy workers.
         self._queues_left_to_others: set[str] = set()
 
     # -- What claims have found
@@ -41,7 +36,6 @@ class LastClaims:
         self._record_limits(turn, outcome)
 
     def _record_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers which limits may have stopped the claim. In doubt, it assumes that a limit did."""
         has_limits = not outcome.is_unlimited
         # A claim that got some tasks does not say why it got no more.
         may_be_any_limit = has_limits and 0 < len(outcome.offers) < turn.limit
@@ -53,7 +47,7 @@ class LastClaims:
             self.limited_applications.add(turn.claimant.application_id)
 
     def record_failure(self, turn: ClaimTurn) -> None:
-        """Forgets the backlog of a failed claim's queues, so that the server reads their events again."""
+        """Forgets the queues' backlog, so that the server reads their events again."""
         self.backlogged_queues.difference_update(turn.queue_ids)
 
     # -- What has changed since
@@ -66,8 +60,7 @@ class LastClaims:
             self.limited_applications.discard(hint.application_id)
             self._scheduler.announce_work(application_id=hint.application_id)
         if hint.resource_key:
-            # The queues of a namespace share its resource keys, so the task that gets the permit may be in any of them.
-            # Perhaps no task waits for the key, so the work is not certain.
+            # The queues of a namespace share its resource keys, and perhaps no task waits for this one.
             self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
 
     def slot_freed(self, claimant: Claimant) -> None:
@@ -81,10 +74,7 @@ class LastClaims:
             self._scheduler.announce_work(queue_id=queue_id)
 
     def worker_left(self, claimant: Claimant) -> None:
-        """Lets other workers take this worker's share, and forgets what the last claims found in its queues.
-
-        It may have been their only worker here. Then no free slot will claim their backlog, and no idle worker waits.
-        """
+        """Lets others take this worker's share. Resets its queues, whose only worker here it may have been."""
         self.shares_changed(claimant)
         self.exhausted_queues.difference_update(claimant.queue_ids)
         self.backlogged_queues.difference_update(claimant.queue_ids)

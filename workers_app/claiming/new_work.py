@@ -1,4 +1,4 @@
-"""Lets a transaction that accepts tasks also claim them for a waiting worker (`submission/immediate_claim.py`).
+"""Lets a transaction that accepts tasks also claim them for a waiting worker.
 
 That transaction runs in an API thread, but only the event loop may ask the scheduler for a turn.
 """
@@ -13,14 +13,14 @@ ANSWER_SECONDS_MAX = 0.02  # A busy event loop must not keep a submit's transact
 
 
 class ClaimsForNewWork:
-    """Grants claims to the threads that accept tasks. Create it in the event loop, and call it from those threads."""
+    """Create it in the event loop, and call it from the threads that accept tasks."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
 
     def __call__(self, queue_id: str, handler_ref: int) -> GrantedClaim | None:
-        # A worker can be waiting only if the queue's last claim ran out of tasks. If not, spare the event loop.
+        # No worker can be waiting, so spare the event loop.
         if not self._dispatcher.has_run_out(queue_id):
             return None
         answer: Future[GrantedClaim | None] = Future()

@@ -1,8 +1,4 @@
-"""Limits a connection's speculative claims in each cycle (`ORBIT_SCAN_CYCLE_MS`).
-
-For example, an idle worker with ten queues polls four of them in a cycle, and is then paced. If a task is submitted to
-a fifth, the worker still claims it at once, because that claim expects work.
-"""
+"""Limits a connection's speculative claims in each cycle. A claim that expects work is not limited."""
 
 from workers_app.claiming.rounds import Connection, Pacing, Waitlist
 

@@ -1,4 +1,4 @@
-"""Reads how busy a worker's peers are, on any server, for `spreading.py`."""
+"""Reads how busy a worker's peers are, on any server."""
 
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -16,7 +16,7 @@ _CACHED_US: Final = US_PER_SECOND
 
 
 class Slots(NamedTuple):
-    owned: int  # reserved and running tasks
+    owned: int
     total: int
 
     @property
@@ -30,10 +30,7 @@ class Demand(NamedTuple):
 
 
 class Peers:
-    """Finds the peers of a worker, and caches each namespace's workers for a second.
-
-    Any thread may call it. The cache has no lock, because a race only makes an entry a second out of date.
-    """
+    """Any thread may call it. The cache has no lock, because a race only makes an entry a second out of date."""
 
     def __init__(self) -> None:
         self._workers: dict[str, tuple[int, list[Worker]]] = {}  # by namespace, with the time of the read
@@ -42,9 +39,8 @@ class Peers:
         self._workers.pop(namespace_id, None)
 
     def demand(self, tx: Tx, claimant: Claimant, queue_ids: Collection[str]) -> Demand | None:
-        """Returns the tasks that wait in these queues and the slots of the peers, or None if there is no peer."""
         workers = {worker.session_id: worker for worker in self._connected(tx, claimant.namespace_id)}
-        own = workers.pop(claimant.session_id, None)  # None if this worker is not listed, as when it is draining.
+        own = workers.pop(claimant.session_id, None)  # A draining worker is not listed.
         if own is None:
             return None
         peers = [worker for worker in workers.values() if _can_replace(worker, own, queue_ids)]
@@ -53,7 +49,7 @@ class Peers:
         queues_of_peers = {queue_id for peer in peers for queue_id in peer.queue_ids}
         total_capacity = own.capacity + sum(peer.capacity for peer in peers)
         counts = _count_tasks(tx, queues_of_peers, queue_ids, waiting_max=total_capacity)
-        # Slots that a peer keeps for normal priorities cannot take every task, so they are not counted.
+        # Slots that are kept for normal priorities cannot take every task.
         slots = [Slots(counts[peer.session_id], peer.capacity - peer.normal_reserved_slots) for peer in peers]
         return Demand(counts[None], slots)
 
@@ -73,13 +69,11 @@ def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool
 def _count_tasks(
     tx: Tx, owned_in: Collection[str], waiting_in: Collection[str], *, waiting_max: int
 ) -> Counter[str | None]:
-    """Counts the owned tasks in the queues `owned_in` by session, and the waiting ones in `waiting_in` under None.
-
-    It takes one statement, so a task that another server claims meanwhile is counted exactly once.
+    """Counts owned tasks by session, and waiting ones under None. It takes one statement, so a task that another server
+    claims meanwhile is counted exactly once.
     """
     tasks = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id IN"
     owned = f"SELECT session_id, COUNT(*) {tasks} ({placeholders(owned_in)}) AND state = %s GROUP BY session_id"
-    # Tasks in the other lanes are waiting for a resource key or for a delay to end.
     claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
     waiting = f"SELECT 1 AS one {tasks} ({placeholders(waiting_in)}) AND {claimable} LIMIT %s"
     rows = tx.rows(

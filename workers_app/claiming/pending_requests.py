@@ -1,8 +1,7 @@
-"""Limits how many requests for tasks are pending, that is, waiting on waitlists or running (`ORBIT_CLAIM_PENDING`).
+"""Limits how many requests for tasks are waiting or running (`ORBIT_CLAIM_PENDING`).
 
-At the limit, a new request displaces one that cannot be served now, such as that of a worker whose queues are empty.
-A request that is displaced, or that finds none to displace, is *unqueued*: it is on no waitlist. It waits at least
-until the next cycle, and then goes before all newer requests, so that none starves.
+At the limit, a new request displaces one that cannot be served now. The request that has no place is *unqueued*. It
+waits at least until the next cycle, and then goes before all newer requests, so that none starves.
 """
 
 from collections import OrderedDict
@@ -13,7 +12,7 @@ from workers_app.claiming.waitlists import Waitlists
 
 
 class PendingRequests:
-    """Admits requests to the waitlists. A connection has at most one request, so it stands for its request here."""
+    """A connection has at most one request, so it stands for its request here."""
 
     def __init__(self, waitlists: Waitlists, pacer: Pacer, *, pending_max: int) -> None:
         self._waitlists = waitlists
@@ -71,7 +70,6 @@ class PendingRequests:
 
 
 def _is_blocked(connection: Connection) -> bool:
-    """Whether the request waits although no claim could run for it now, even if it were its turn."""
     if connection.state is RequestState.RUNNING:
         return False
     is_paced = connection.state is RequestState.PACED

@@ -1,10 +1,7 @@
-"""Lets a busy server poll for new tasks less often while other servers claim them first. It does no I/O.
+"""Lets a busy server poll for new tasks less often while other servers claim them first.
 
-Every server that sees a task before its claim has committed claims too, and all but one lose the race. A busy server
-normally polls at each *tick* of a 100 ms timer. After lost races it skips ticks, until about half its claims succeed.
-
-Each worker's connection has its own interval, and the server polls at the shortest one, because it may be the only
-server for that worker's queues.
+After lost races it skips ticks, until about half its claims succeed. Each connection has its own interval, and the
+server polls at the shortest, because it may be the only server for that worker's queues.
 """
 
 from typing import Final
@@ -16,7 +13,7 @@ TICKS_PER_POLL_MAX: Final = 5
 
 class Races:
     def __init__(self) -> None:
-        self._ticks_per_poll: dict[str, int] = {}  # by connection
+        self._ticks_per_poll: dict[str, int] = {}
         self._skipped_ticks = 0
 
     def register(self, connection_id: str) -> None:
@@ -26,7 +23,6 @@ class Races:
         del self._ticks_per_poll[connection_id]
 
     def note(self, connection_id: str, outcome: ClaimOutcome, *, expected_work: bool) -> None:
-        """Records a committed claim. One that expected work and found none has lost a race."""
         ticks = self._ticks_per_poll.get(connection_id)
         if ticks is None:  # The connection has closed meanwhile.
             return

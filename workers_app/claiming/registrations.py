@@ -1,4 +1,4 @@
-"""Keeps what the dispatcher knows about one worker's connection, and builds the requests for that worker's claims."""
+"""Keeps what the dispatcher knows about one connection, and builds the requests for its claims."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -58,7 +58,6 @@ class Registration:
             slow_keys = connection.slow_keys
             share = self._share(turn, now)
         else:
-            # A silent worker may be frozen, so it gets only the tasks that others leave waiting, and needs no share.
             allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
             # Slow keys could cause an endless loop: a claim that will not prefetch a task is repeated at once if a slot
             # is free, but the filter may refuse every task.
@@ -71,7 +70,7 @@ class Registration:
             turn.urgent_limit,
             allocate,
             starter=connection.starter_for_claims,
-            starts_ahead=connection.reserve > 0,  # A task that the claim starts may still have to wait for a slot.
+            starts_ahead=connection.reserve > 0,
             unsafe_starts=connection.unsafe_starts_after(ended),
             free_slots=turn.free_slots,
             slow_keys=slow_keys,

@@ -1,18 +1,14 @@
-"""Keeps the order in which applications, queues and connections take turns to claim. `scheduler.py` has an example.
+"""Keeps the order in which applications, queues and connections take turns to claim.
 
     application   Each gets one claim per round, and runs one at a time.
       queue       The queues of an application take turns. In a STRICT namespace, a session's queues count as one.
-        waitlist  Connections are served in the order of their requests.
+        waitlist  Connections are served in the order of their requests, those with a free slot first.
 
-A connection with a free slot is served before those that would only prefetch tasks.
+Within a round, the application with fewer running attempts goes first, then the least recently served. One that has
+missed rounds joins the current round, and a new one joins the next, so turns cannot be saved up or gained by
+reconnecting. Of two waiting applications, neither gets more than two turns in a row.
 
-Within a round, the application with fewer running attempts goes first, then the least recently served. An application
-that could not be served for a while joins the current round, and a new one joins the next. Turns therefore cannot be
-saved up, or gained by reconnecting. While two applications are both waiting, neither gets more than two turns between
-two turns of the other, however many queues and connections they have.
-
-Only what is servable takes part. A waitlist is servable if a claim may run for one of its connections now, and a queue
-if one of its waitlists is. An application needs a servable queue, and must be neither throttled nor claiming already.
+Only what is *servable* takes part: a claim could run for it now.
 """
 
 import heapq
@@ -28,11 +24,10 @@ QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 
 
 class WaitlistKey(NamedTuple):
-    """Identifies the connections for which a claim would return the same tasks, so that they share an empty result.
+    """Identifies the connections that share an empty result.
 
-    A task is urgent if it has a priority above 0 in a STRICT namespace. Connections with no free slot for an urgent
-    task have a separate waitlist, because their empty result says nothing about urgent tasks. Silent workers also have
-    their own, because their claims pass over tasks that other workers could take.
+    That of a connection with no slot for urgent tasks says nothing about those, and a silent worker's claims pass over
+    tasks that others could take.
     """
 
     namespace_id: str
@@ -49,7 +44,7 @@ class Membership(NamedTuple):
 
 
 class Pacing(StrEnum):
-    """Selects which claims are speculative, and so count towards a connection's limit per cycle (`pacing.py`)."""
+    """Selects which claims are speculative."""
 
     WORK = "work"  # those for which no work is expected
     LITERAL = "literal"  # all
@@ -63,9 +58,9 @@ class Announced(Enum):
 
 class RequestState(Enum):
     IDLE = auto()
-    WAITING = auto()  # It is on its waitlists and has claims left in this cycle.
-    PACED = auto()  # It has no claims left in this cycle, so only a waitlist that expects work serves it.
-    UNQUEUED = auto()  # The scheduler has no room for its request (`SchedulerLimits.requests_max`).
+    WAITING = auto()
+    PACED = auto()
+    UNQUEUED = auto()
     RUNNING = auto()
 
 
@@ -77,12 +72,12 @@ class Connection:
     membership: Membership
     waitlists: tuple[Waitlist, ...] = ()
     state: RequestState = RequestState.IDLE
-    free_capacity: int = 0  # how many more tasks it has asked for
+    free_capacity: int = 0
     reserve: int = 0
     urgent_capacity: int | None = None  # how much of `free_capacity` may be urgent tasks; None means all
     speculative_claims: int = 0
-    speculative_claims_cycle: int | None = None  # the cycle in which they were counted
-    last_claim_was_full: bool = False  # it got as many tasks as it asked for
+    speculative_claims_cycle: int | None = None
+    last_claim_was_full: bool = False
     capacity_grew_since_claim: bool = False
 
     @property
@@ -97,11 +92,10 @@ class Connection:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether its next claim expects tasks: its last one got all that it asked for, and it now has more room."""
         return self.last_claim_was_full and self.capacity_grew_since_claim
 
     def subtract_capacity(self, claimed: int) -> None:
-        """Reduces the request by the claimed tasks. They are all assumed to be urgent, which is the safe guess."""
+        """Reduces the request. The tasks are all assumed to be urgent, which is the safe guess."""
         self.free_capacity = max(0, self.free_capacity - claimed)
         if self.urgent_capacity is not None:
             self.urgent_capacity = max(0, self.urgent_capacity - claimed)
@@ -132,13 +126,12 @@ class Waitlist:
     waiting: dict[Connection, int] = field(default_factory=dict)  # each with its ticket, oldest first
     paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
     is_suspended: bool = False
-    expects_work: bool = False  # tasks are known to be waiting, so its next claim is not speculative
+    expects_work: bool = False
     # The work that was announced after its last claim began. That claim may have missed it.
     announced_since_claim: Announced = Announced.NOTHING
-    claims_that_left_tasks: int = 0  # the claims in a row that left tasks to other workers (`spreading.py`)
+    claims_that_left_tasks: int = 0  # in a row
 
     def claim_began(self) -> None:
-        """Forgets the announcements so far, because the claim will see their work."""
         if self.announced_since_claim is not Announced.NOTHING:
             self.claims_that_left_tasks = 0  # There may be new tasks, so every connection gets another chance.
         self.announced_since_claim = Announced.NOTHING
@@ -157,10 +150,8 @@ class Waitlist:
         return self.announced_since_claim is Announced.CERTAIN_WORK and self.expects_work and not self.is_suspended
 
     def serves(self, *, paced: bool) -> bool:
-        """Returns whether a claim may run here. `paced` means that the connection has no claims left in this cycle."""
         if self.is_suspended:
             return False
-        # A paced connection may claim only if the claim is not speculative. Under LITERAL pacing, every claim is.
         return not paced or (self.expects_work and self.pacing is Pacing.WORK)
 
     def first(self) -> Request | None:
@@ -178,7 +169,6 @@ class Waitlist:
         application = self.queue.application
         if application.is_claiming or application.is_throttled:
             return False
-        # Under LITERAL pacing, a paced connection must wait for the next cycle even if work is announced.
         paced = self.paced if self.pacing is Pacing.WORK else ()
         return any(connection.free_slots for connection in (*self.waiting, *paced))
 
@@ -186,8 +176,7 @@ class Waitlist:
     def another_may_take_left_tasks(self) -> bool:
         """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn.
 
-        The claim's own connection is not back on the waitlist yet. So with three idle workers, this is true after the
-        first two claims in a row that leave tasks, and false after the third.
+        The claim's own connection is not back on the waitlist yet.
         """
         if not self.claims_that_left_tasks:
             return False
@@ -200,7 +189,7 @@ class Waitlist:
 
 @dataclass(eq=False, slots=True)
 class Queue:
-    """A queue, or the queue set of a STRICT session. Queues take turns inside their application."""
+    """A queue, or all queues of a STRICT session."""
 
     key: QueueKey
     application: Application
@@ -268,7 +257,7 @@ class ApplicationRoundRobin:
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
-        """Returns the waitlist and connection whose turn it is. Call it only if `has_servable_request` is true."""
+        """Returns whose turn it is. It requires `has_servable_request`."""
 
         def precedence(application: Application) -> tuple[int, int, int]:
             return application.round, running_attempts.get(application.name, 0), application.last_served
@@ -315,7 +304,6 @@ class ApplicationRoundRobin:
                 self.refresh_application(application)
 
     def refresh_application(self, application: Application) -> None:
-        """Updates whether the application is servable. One that has missed rounds joins the current round."""
         if application.servable_queue_count == 0 or application.is_claiming or application.is_throttled:
             self._servable.pop(application, None)
         elif application not in self._servable:
@@ -323,9 +311,6 @@ class ApplicationRoundRobin:
             self._servable[application] = None
 
     def drop_if_unused(self, application: Application) -> None:
-        """Forgets an application that has no connections.
-
-        It is kept while a claim is running, so that a connection that registers meanwhile cannot start a second one.
-        """
+        """Forgets an application without connections, but not during a claim: a new connection could start a second."""
         if application.connection_count == 0 and not application.is_claiming:
             del self.applications[application.name]

@@ -28,14 +28,12 @@ from workers_app.claiming.waitlists import Location, Waitlists
 
 @dataclass(frozen=True, slots=True)
 class SchedulerLimits:
-    """Limits the load that claims put on the database, and the scheduler's memory."""
-
     claims_at_once: int = 4
     requests_max: int = 128  # waiting and running together
-    claims_per_cycle: int = 4  # speculative claims of one connection
+    claims_per_cycle: int = 4
     tasks_per_claim_max: int = 32
     cycle_seconds: float = 1.0
-    empty_answers_max: int = EMPTY_ANSWERS_MAX  # waitlists that are suspended because a claim found nothing
+    empty_answers_max: int = EMPTY_ANSWERS_MAX  # suspended waitlists
     pacing: Pacing = Pacing.WORK
 
 
@@ -62,16 +60,11 @@ class Occupancy:
 
 
 class ClaimScheduler:
-    """Turns the workers' requests for tasks into a fair sequence of claims. It does no I/O.
+    """Turns the workers' requests for tasks into a fair sequence of claims. It does no I/O, and is not thread-safe.
 
-    The caller reports what workers want with `request`, and what has changed in the database with `announce_work`. It
-    asks `take_turns` for the claims to run, and `next_wake_up` for when to ask again. It must report the end of every
-    claim, with `claim_committed` or `claim_failed`. Times are in monotonic seconds. The scheduler knows nothing about
-    tasks: a claim may return none, and only the database decides who may run one.
-
-    A call costs a few dictionary operations for each queue of the connection concerned, and a scan of the waiting
-    applications. All connections are scanned only at the start of a cycle and when `requests_max` is reached.
-    The scheduler belongs to the server's event loop, and is not thread-safe.
+    The caller reports `request` and `announce_work`, and asks `take_turns` for the claims to run. It must end each with
+    `claim_committed` or `claim_failed`. Times are in monotonic seconds. All connections are scanned only at the start
+    of a cycle and when `requests_max` is reached.
     """
 
     def __init__(self, limits: SchedulerLimits | None = None) -> None:
@@ -88,7 +81,6 @@ class ClaimScheduler:
     # -- Connections
 
     def register(self, connection_id: Hashable, claimant: Claimant) -> None:
-        """Adds a connection, without a request. Raises ValueError if the id is in use."""
         if connection_id in self._connections:
             raise ValueError(f"connection {connection_id!r} is already registered")
         application = self._round_robin.application(claimant.application_id)
@@ -97,10 +89,7 @@ class ClaimScheduler:
         self._connections[connection_id] = Connection(connection_id, claimant, application, membership)
 
     def unregister(self, connection_id: Hashable) -> None:
-        """Removes a connection. Unknown ids are ignored, because a close may be reported twice.
-
-        Its running claim counts against the limits of the application and the server until its end is reported.
-        """
+        """Removes a connection. A close may be reported twice. A running claim counts until its end is reported."""
         connection = self._connections.pop(connection_id, None)
         if connection is None:
             return
@@ -125,7 +114,6 @@ class ClaimScheduler:
         self._connections[connection_id].reserve = reserve
 
     def set_throttled(self, application_id: str, *, is_throttled: bool) -> None:
-        """Stops or resumes an application's claims. It does not save up turns while it is throttled."""
         application = self._round_robin.applications.get(application_id)
         if application is not None:
             application.is_throttled = is_throttled
@@ -134,11 +122,7 @@ class ClaimScheduler:
     def request(
         self, connection_id: Hashable, capacity: int, now: float, *, urgent_capacity: int | None = None
     ) -> None:
-        """Requests `capacity` more tasks, at most `urgent_capacity` of them urgent (STRICT only; None is no limit).
-
-        A connection has at most one request, which is repeated for as long as it has capacity. Call this whenever the
-        numbers change; 0 withdraws the request. `claim_committed` subtracts the claimed tasks.
-        """
+        """Replaces the connection's request, which is repeated for as long as it has capacity. 0 withdraws it."""
         if capacity < 0:
             raise ValueError("capacity must not be negative")
         self._advance_cycle(now)
@@ -162,7 +146,6 @@ class ClaimScheduler:
     # -- Beginning a claim
 
     def take_turns(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
-        """Returns the claims to run now, in order."""
         self._advance_cycle(now)
         turns: list[ClaimTurn] = []
         while self._is_claim_due():
@@ -173,10 +156,7 @@ class ClaimScheduler:
     def take_turn_of(
         self, connection_id: Hashable, capacity: int, now: float, running_attempts: Mapping[str, int] | None = None
     ) -> ClaimTurn | None:
-        """Returns the next claim if it would be this connection's, given `capacity`. Otherwise restores its request.
-
-        This is for a claim that runs in the same transaction that frees the capacity.
-        """
+        """Returns the next claim if it would be this connection's, given `capacity`. Otherwise restores its request."""
         connection = self._connections[connection_id]
         if connection.state is RequestState.RUNNING or self._is_shut_down:
             return None
@@ -190,10 +170,7 @@ class ClaimScheduler:
         return None
 
     def take_turn_for_new_task(self, queue_id: str, handler_ref: int, now: float) -> ClaimTurn | None:
-        """Returns the claim that a new task would cause, if it is for a free slot and would overtake no other claim.
-
-        This is for a claim that runs in the same transaction that adds the task.
-        """
+        """Returns the claim that a new task would cause, if it is for a free slot and would overtake no other claim."""
         self._advance_cycle(now)
         if self._round_robin.has_servable_request or len(self._running) >= self.limits.claims_at_once:
             return None
@@ -232,10 +209,9 @@ class ClaimScheduler:
         return turn
 
     def _task_limit(self, waitlist: Waitlist, connection: Connection) -> int:
-        """Returns how many tasks the connection's claim may take.
+        """Returns how many tasks the claim may take.
 
-        While tasks are scarce, a worker fills only its free slots if another has a free slot too. Otherwise it could
-        take both of two new tasks, and keep one waiting in its reserve while the other worker is idle.
+        While tasks are scarce, a worker must not keep one in its reserve while another has a free slot.
         """
         limit = min(connection.free_capacity, self.limits.tasks_per_claim_max)
         are_tasks_scarce = not connection.last_claim_was_full
@@ -256,14 +232,10 @@ class ClaimScheduler:
         needs_free_slot: bool = False,
         left_to_others: bool = False,
     ) -> None:
-        """Records that a claim reserved `claimed` tasks, and suspends its waitlist if another would find nothing.
+        """Records a claim, and suspends its waitlist if another would find nothing.
 
-        `exhausted` means that the claim could take no more tasks. Another claim may still find some, if:
-        - the next task must not be prefetched (`needs_free_slot`), and a slot has become free in the meantime, or
-        - this claim left tasks to other workers (`left_to_others`), and one with a free slot has yet to claim.
-
-        The connection's request continues with its remaining capacity. The urgent capacity shrinks as if all the tasks
-        were urgent, so correct it with `request`.
+        `exhausted` means that the claim could take no more tasks. The urgent capacity shrinks as if all the tasks were
+        urgent, so correct it with `request`.
         """
         self._require_running(turn)
         if not 0 <= claimed <= turn.limit:
@@ -286,10 +258,7 @@ class ClaimScheduler:
         self._end_turn(waitlist, connection)
 
     def claim_failed(self, turn: ClaimTurn, now: float) -> None:
-        """Records that a claim failed or did not run.
-
-        The connection polls again only in the next cycle, to avoid adding load to a struggling database.
-        """
+        """Ends a claim. The connection polls again only in the next cycle, to spare a struggling database."""
         self._require_running(turn)
         self._advance_cycle(now)
         connection, waitlist = self._running.pop(turn.number)
@@ -324,9 +293,7 @@ class ClaimScheduler:
     ) -> None:
         """Resumes the waitlists that may have work now, and keeps their running claims from suspending them again.
 
-        Each argument narrows down the waitlists, so a call without any reaches them all. For a task that was accepted,
-        became due or was released, pass its queue, its handler and whether it has a resource key. For a freed permit,
-        pass its queue, namespace or application. The claim that follows is speculative unless the work `is_certain`.
+        Each argument narrows down the waitlists. The claim that follows is speculative unless the work `is_certain`.
         """
         locations: list[Location] = []
         if queue_id is not None:
@@ -343,11 +310,7 @@ class ClaimScheduler:
         return {queue_id for waitlist in self._waitlists.suspended for queue_id in waitlist.key.queue_ids}
 
     def unpolled_queues(self) -> frozenset[str]:
-        """Returns the queues that cannot be polled in this cycle only because their connections have no claims left.
-
-        For example, a connection with ten queues and four claims per cycle leaves six. The caller checks those with one
-        cheap query, and passes the ones that have work to `announce_work`.
-        """
+        """Returns the queues that cannot be polled in this cycle only because their connections are paced."""
         if self.limits.pacing is Pacing.LITERAL:
             return frozenset()
         return frozenset(queue_id for waitlist in self._waitlists.unpolled() for queue_id in waitlist.key.queue_ids)
@@ -363,7 +326,7 @@ class ClaimScheduler:
         return None
 
     def shut_down(self) -> None:
-        """Cancels the waiting requests and gives no more turns. The ends of running claims must still be reported."""
+        """Gives no more turns. The ends of running claims must still be reported."""
         self._is_shut_down = True
         for connection in (*self._requests.pending, *self._requests.unqueued):
             self._requests.withdraw(connection)

@@ -1,10 +1,8 @@
-"""Limits a silent worker to the tasks that other workers leave waiting. No I/O.
+"""Limits a silent worker to the tasks that other workers leave waiting.
 
-Such a worker is probably frozen, so a task that is offered to it waits until the reservation expires. But it may be the
-only worker, and the protocol does not require it to send anything before its next offer.
-
-Every server claims for its free slots at least once per scan cycle. If a task stays claimable for a whole cycle, no
-other worker is free for it, on any server. The servers therefore need not tell each other which workers are silent.
+It is probably frozen, but it may be the only worker, and need not send anything before its next offer. Every server
+claims for its free slots at least once per cycle, so no other worker is free for a task that stays claimable that long.
+The servers therefore need not tell each other which workers are silent.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,18 +11,15 @@ from tasks_app.domain.tasks.claims.values import Allocate, Candidate
 
 
 class SilentWorkerFilter:
-    """Remembers the tasks that one connection's claims have passed over. Its claims run one at a time."""
-
     def __init__(self, cycle_seconds: float) -> None:
         self._cycle_seconds = cycle_seconds
         self._first_seen: dict[tuple[str, ...], dict[str, float]] = {}  # by the claim's queues, then by task
 
     def restrict(self, allocate: Allocate, queue_ids: tuple[str, ...], now: float) -> Allocate:
-        """Returns the allocation for one claim: nothing, unless one of its candidates has waited for a cycle.
-
-        `allocate` then chooses among all candidates, so that priorities and fairness apply as usual.
+        """Returns an allocation that takes nothing unless a candidate has waited for a cycle. It then chooses among
+        all, so that priorities and fairness apply.
         """
-        # `choose` stores these times again only if it takes nothing, so a claim that takes tasks restarts the wait.
+        # A claim that takes tasks restarts the wait.
         earlier = self._first_seen.pop(queue_ids, {})
 
         def choose(

@@ -1,11 +1,7 @@
-"""Spreads a spike of tasks over the workers, by limiting each claim to its worker's share.
+"""Spreads a *spike*, which is more tasks than a worker has finished in the last second, over the workers.
 
-If 20 slow tasks arrive for two workers with 20 free slots each, the first to claim takes 10 and leaves the rest.
-docs/internals/decisions/dispatch.md gives the reasons.
-
-Most claims take all their candidates without reading the peers' load. A claim reads it only for a *spike*, which is
-more tasks than the worker has finished in the last second, for tasks that it has left before, or for tasks that would
-have to wait in its reserve.
+If 20 slow tasks arrive for two workers with 20 free slots each, the first to claim takes 10. A claim reads the peers'
+load only for a spike, for tasks that it has left before, or for tasks that would have to wait in its reserve.
 """
 
 from bisect import bisect_left
@@ -33,17 +29,16 @@ _Arrival = tuple[str, int]  # A task and when it became available, so that a ret
 
 
 class Spreading:
-    """Computes the shares of one connection, whose claims run one at a time. Times are in monotonic seconds."""
+    """Computes the shares of one connection. Times are in monotonic seconds."""
 
     def __init__(self, claimant: Claimant, peers: Peers, patience_seconds: float) -> None:
         self._claimant = claimant
         self._peers = peers
         self._patience_seconds = patience_seconds
         self._ended_at: deque[float] = deque()
-        # By a claim's queues: when each task was first left to the others. It covers all candidates of that claim,
-        # because the share is only a number, and does not say which of them are taken.
+        # When each candidate was first left to the others, by the claim's queues. A share does not say which are taken.
         self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}
-        self._suspended_until = -inf  # Until then, claims take all their candidates.
+        self._suspended_until = -inf
 
     def attempts_ended(self, count: int, now: float) -> None:
         self._ended_at.extend([now] * count)
@@ -56,12 +51,12 @@ class Spreading:
 
         def share(tx: Tx, candidates: Sequence[Candidate]) -> int:
             arrivals = [(candidate.task_id, candidate.available_at) for candidate in candidates]
-            left_at = self._left_at.pop(queue_ids, {})  # It is stored again below if this claim leaves tasks too.
+            left_at = self._left_at.pop(queue_ids, {})
             waits_of_left_tasks = [now - left_at[arrival] for arrival in arrivals if arrival in left_at]
             if waits_of_left_tasks and max(waits_of_left_tasks) >= self._patience_seconds:
-                self._suspended_until = now + SUSPENSION_SECONDS  # The other workers did not take them.
+                self._suspended_until = now + SUSPENSION_SECONDS
 
-            if prefetches:  # It leaves only tasks that would have to wait in its reserve.
+            if prefetches:
                 may_leave = len(candidates) > own.free
             else:
                 may_leave = bool(waits_of_left_tasks) or _is_spike(candidates, own.owned, ended)
@@ -88,10 +83,6 @@ class Spreading:
 
 
 def _is_spike(candidates: Sequence[Candidate], owned: int, ended: int) -> bool:
-    """Whether tasks arrive faster than the worker finishes them. `ended` counts its recent finishes.
-
-    A single task counts only if it is not urgent and the worker is busy with long tasks (`LONG_TASKS_MIN`).
-    """
     if len(candidates) <= ended:
         return False
     return len(candidates) > 1 or (owned >= LONG_TASKS_MIN and not candidates[0].is_urgent)
@@ -106,18 +97,15 @@ def even_share(own: Slots, demand: Demand) -> int:
     def room_below(level: int) -> int:
         return sum(max(0, min(level, slots.total) - slots.owned) for slots in (own, *demand.peers))
 
-    # Search for the lowest number of tasks per worker at which all waiting tasks fit, up to this worker's total.
+    # Find the lowest number of tasks per worker at which all waiting tasks fit.
     level = bisect_left(range(own.total), demand.waiting, key=room_below)
     return max(0, level - own.owned)
 
 
 def prefetch_share(own: Slots, demand: Demand) -> int:
-    """Returns how many of the waiting tasks a worker gets, if every free slot is filled before its reserve.
-
-    There is no limit if enough tasks wait to fill all of this worker's slots and the free slots of the others.
-    """
+    """Returns how many of the waiting tasks a worker gets, if every free slot is filled before its reserve."""
     free_elsewhere = sum(peer.free for peer in demand.peers)
     is_backlog = demand.waiting >= own.total + free_elsewhere
     if is_backlog:
-        return CAPACITY_MAX  # No worker can take more, so this is no limit.
+        return CAPACITY_MAX  # no limit
     return max(own.free, demand.waiting - free_elsewhere)

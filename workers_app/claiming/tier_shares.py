@@ -1,23 +1,16 @@
-"""Computes how many tasks of which queue a claim takes in a STRICT namespace, the highest priority first.
+"""Divides a claim in a STRICT namespace among its queues, the highest tier first.
 
-A *tier* is the tasks of one priority. The highest tier that a session can claim from is served first; only what is left
-of the claim's limit reaches the next tier. Inside a tier the queues that have such work share the limit by weight, in
-three stages:
+Inside a tier, the queues that have work share the limit in three stages:
 
-1. one each, while the limit allows;
-2. up to a target of `limit × weight / Σ weight`, rounded down;
-3. the rest, one by one, which also passes a queue's unused share to the others.
+ 1. one each, while the limit allows;
+ 2. up to a target of `limit × weight / Σ weight`, rounded down;
+ 3. the rest, one by one.
 
-Within a stage, a smooth weighted round robin *picks* the queue for each task. Before a pick, every queue that has work
-gains its weight as *credit*. Of the queues that the stage allows, the one with the most credit wins, and the smaller
-queue id breaks a tie. The winner pays the sum of the weights.
+A smooth weighted round robin *picks* each task's queue. Every queue gains its weight as *credit*, and the eligible one
+with the most wins and pays the sum of the weights. Credits carry over to the next claim, so that rounding evens out.
+They are capped, because stage 1 ignores the weights and would let one grow without end.
 
-Credits carry over to the next claim. A queue that loses to rounding in one claim therefore catches up in the next, and
-over time the shares match the weights. Stage 1 is the exception: with a limit of 2, queues weighted 3:1 always get one
-task each. The first queue's credit would then grow without end, so a credit is capped at the sum of the weights.
-
-The dispatcher keeps the credits in memory. An application has at most one running claim on a server (`scheduler.py`),
-so the credits of its namespaces cannot change during a claim.
+An application has at most one running claim on a server, so its credits cannot change during a claim.
 """
 
 from collections import ChainMap, defaultdict
@@ -32,8 +25,6 @@ Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a 
 
 
 class Allocation:
-    """Shares one claim among queues. The stored credits change only when the dispatcher calls `keep`."""
-
     def __init__(self, credits: Credits, namespace_id: str) -> None:
         self._credits = credits
         self._changed: Credits = {}
@@ -44,9 +35,8 @@ class Allocation:
     ) -> list[Candidate]:
         credits = ChainMap(self._changed, self._credits)
         picked: list[Candidate] = []
-        # Candidates sort in dispatch order, and their `tier` is the negated priority.
         for priority, tier in groupby(sorted(candidates), key=lambda candidate: -candidate.tier):
-            # The urgent tiers come first, so while they are served, `picked` contains only urgent tasks.
+            # The urgent tiers come first, so until then `picked` has only urgent tasks.
             tier_limit = min(limit, urgent_limit) if priority > 0 else limit
             remaining = tier_limit - len(picked)
             if remaining <= 0:
@@ -68,7 +58,7 @@ class Allocation:
         return picked
 
     def keep(self) -> None:
-        """Saves the credits after the claim has committed. A claim that was rolled back leaves them unchanged."""
+        """Saves the credits. Call it only after the claim has committed."""
         for key, credit in self._changed.items():
             if credit:
                 self._credits[key] = credit
@@ -79,10 +69,7 @@ class Allocation:
 def _share_tier(
     *, limit: int, available: Mapping[str, int], weights: Mapping[str, int], credits: Mapping[str, int]
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Divides `limit` tasks of one tier among the queues. `available` has each queue's number of candidates.
-
-    Returns the number of tasks to take from each queue, in the order of the queues' first picks, and the new credits.
-    """
+    """Returns how many tasks to take from each queue, in the order of their first picks, and the new credits."""
     candidates_left = dict(available)
     credit = dict(credits)
     picks: dict[str, int] = {}
@@ -112,7 +99,7 @@ def _share_tier(
 
 
 def _competing(left: Mapping[str, int], credit: dict[str, int]) -> list[str]:
-    """Returns the queues that have candidates left, sorted by id, and resets the credit of the others."""
+    """Returns the queues that have candidates left, and resets the credit of the others."""
     for queue in left:
         if left[queue] <= 0:
             credit[queue] = 0

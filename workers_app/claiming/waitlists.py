@@ -1,8 +1,4 @@
-"""Groups connections into waitlists, and suspends the waitlists that have no work.
-
-If ten identical workers wait for an empty queue, the first one's claim suspends their waitlist, so the other nine do
-not repeat the query. It resumes when work is announced for it, or when the next cycle begins.
-"""
+"""Groups connections into waitlists, so that ten identical workers do not each query an empty queue."""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
@@ -27,8 +23,6 @@ Location = tuple[Literal["queue", "namespace", "application"], str]
 
 
 class Waitlists:
-    """All waitlists of a server. It tells the round robin whenever it changes which of them can be served."""
-
     def __init__(self, round_robin: ApplicationRoundRobin, pacer: Pacer, *, suspended_max: int) -> None:
         self._round_robin = round_robin
         self._pacer = pacer
@@ -42,10 +36,8 @@ class Waitlists:
     # -- Members: a waitlist exists for as long as a registered connection may wait on it
 
     def add_member(self, application: Application, claimant: Claimant, *, is_silent: bool = False) -> Membership:
-        """Returns the waitlists on which this claimant may wait, and keeps them until `remove_member` is called.
-
-        In a STRICT namespace one claim covers all of the worker's queues, so they share a waitlist. In an AGED
-        namespace each queue has its own, and no task is urgent.
+        """Returns the claimant's waitlists, and keeps them until `remove_member`. Under STRICT, one claim covers all of
+        a worker's queues, so they share one.
         """
         handler_refs = frozenset(claimant.handler_refs)  # The keys share this set, because it may have thousands.
 
@@ -125,17 +117,13 @@ class Waitlists:
         return self._by_location.get(("queue", queue_id), {})
 
     def unpolled(self) -> list[Waitlist]:
-        """Returns the waitlists that may have work, but that nobody polls because all their connections are paced."""
         with_paced = {waitlist for connection in self._paced for waitlist in connection.waitlists}
         return [waitlist for waitlist in with_paced if not waitlist.is_suspended and waitlist.first() is None]
 
     # -- Suspending and resuming
 
     def suspend(self, waitlist: Waitlist) -> None:
-        """Suspends the waitlist. If too many are suspended, the least recently used one resumes.
-
-        The caller must then pass `waitlist` to the round robin's `refresh`.
-        """
+        """Suspends the waitlist. The caller must then pass it to the round robin's `refresh`."""
         waitlist.is_suspended = True
         waitlist.claims_that_left_tasks = 0
         self.suspended[waitlist] = None
@@ -147,10 +135,7 @@ class Waitlists:
     def announce_work(
         self, locations: Sequence[Location], *, handler_ref: int | None, resource_key: bool, is_certain: bool
     ) -> None:
-        """Resumes the waitlists that are in all of `locations` and could run the task. No location means everywhere.
-
-        Only the waitlists of the first location are examined, so it should be the narrowest.
-        """
+        """Resumes the waitlists that are in all of `locations` and could run the task. Put the narrowest first."""
         candidates = self._by_location.get(locations[0], {}) if locations else self._by_key.values()
         for waitlist in tuple(candidates):
             if waitlist.is_aware_of_work:  # This is common, because a batch announces each of its tasks.
@@ -183,10 +168,7 @@ class Waitlists:
 
 
 def _locations_of(waitlist: Waitlist) -> Iterator[Location]:
-    """Yields the queues, namespace and application whose announcements reach the waitlist.
-
-    The waitlists of silent workers have none, so they poll only once per cycle.
-    """
+    """Yields where announcements reach the waitlist. Those of silent workers only poll."""
     if waitlist.key.is_silent:
         return
     for queue_id in waitlist.key.queue_ids:

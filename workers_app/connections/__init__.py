@@ -1,5 +1,5 @@
-"""Serves a worker's connection: its messages, the attempts that it owns and their database transactions.
+"""Serves a worker's connection. Start with `WorkerConnection`, and then `Session`.
 
-`connection.py` has the socket, and `session.py` passes each message to the module that answers it. Only the
-transactions run in threads; all other code runs on the event loop.
+Only the transactions run in threads; all other code runs on the event loop. A *late result* is a success that is
+reported after the lease has ended. An application is *flooding* while it sends more requests than can wait.
 """

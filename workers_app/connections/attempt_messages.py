@@ -1,9 +1,4 @@
-"""Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
-
-The answer LOST, or LEASE_LOST to a `start`, means that the worker no longer has the attempt. A *late result* is a
-success that is reported after the lease has ended; it can still resolve a task that has become UNKNOWN. An application
-is *flooding* while it sends more requests than can wait.
-"""
+"""Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages."""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -40,8 +35,7 @@ from workers_app.database_clock import DatabaseClock
 
 AnyItem = TypeVar("AnyItem", bound=Item)
 
-# A worker normally renews after a third of the lease, and once a second while it has new progress. Each early renewal
-# raises a count for its attempt, and each one on time lowers it. Above this count, the answers are delayed.
+# Above this count of early renewals, an attempt's answers are delayed.
 EARLY_RENEWALS_MAX = 5
 RELEASE_RETRY_SECONDS = 0.5
 PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on time after this long.
@@ -49,13 +43,13 @@ PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on 
 
 @dataclass(kw_only=True)
 class AttemptMessages:
-    """Serves the attempt messages of one session. Each method returns one result per item, after the commit."""
+    """Each method returns one result per item, after the commit."""
 
     owned: OwnedAttempts
     queues: CommitQueues
     clock: DatabaseClock
     principal: Principal
-    starter: Starter  # the worker's identity, as a start records it
+    starter: Starter
     connection_id: str
     load: Load
     accepts_late_results: bool = False
@@ -78,8 +72,7 @@ class AttemptMessages:
             return
         attempt = self.owned.get(ref.attempt_id)
         if attempt is None:
-            # Another connection started it before, or the start committed while the attempt was being revoked here.
-            # Its task, queue and priority are not known here, so they get neutral values.
+            # Another connection started it, or the start committed while it was being revoked here.
             attempt = OwnedAttempt(
                 attempt_id=ref.attempt_id,
                 task_id=attempt_items.UNKNOWN_TASK,
@@ -95,7 +88,6 @@ class AttemptMessages:
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
         for item in items:
-            # Progress normally writes an event too. A flooding application's progress does not, to save work.
             item.with_event = self.principal.application_id not in self.load.flooding
         with self._writing_progress([item.attempt_id for item in items if item.percent is not None]):
             results = await self._commit(self.queues.renew, items)
@@ -116,8 +108,8 @@ class AttemptMessages:
         return results
 
     def _note_renewal(self, item: RenewItem, attempt: OwnedAttempt, *, lease_until: int, now_us: int) -> None:
-        # A renewal extends the lease by the time that has passed since the previous one. It is early if that is less
-        # than 3/10 of a lease. `_delay_answer` waits at most 1/4, so its delay cannot make a renewal look on time.
+        # A renewal is normally due after 1/3 of a lease. `_delay_answer` waits at most 1/4, so its delay cannot make a
+        # renewal look on time.
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10
         is_progress_due = self._is_progress_due(item, attempt, now_us)
         if lease_until - attempt.lease_until < early_us and not is_progress_due:
@@ -141,23 +133,18 @@ class AttemptMessages:
                     del self._progress_writes[attempt_id]
 
     def _is_progress_due(self, item: RenewItem, attempt: OwnedAttempt, now_us: int) -> bool:
-        """Whether the renewal carries progress, and enough time has passed since the last one to justify it.
-
-        Such a renewal counts as on time. While the worker's answers are delayed, none does: the delay alone would put
-        enough time between its renewals, and the worker would seem to have slowed down.
+        """Whether new progress justifies the renewal. Never while answers are delayed: the delay alone would make the
+        worker seem to have slowed down.
         """
         is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
         has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
         return item.percent is not None and has_waited and not is_delayed
 
     async def _delay_answer(self) -> None:
-        """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next renewal.
+        """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next one.
 
-        The delay is a tenth of a lease, or a quarter while the application is flooding. Only one answer at a time gets
-        the longer delay, because more would use up the connection's limit on unanswered messages.
-
-        The delay cannot be much longer. A worker counts its lease from when it sent a renewal, and sends the next one
-        only after the answer. One lease must therefore outlast two delays.
+        Only one answer at a time gets the longer delay, or they would use up the limit on unanswered messages. A lease
+        must outlast two delays, because a worker counts it from when it sent a renewal.
         """
         is_longer = self.principal.application_id in self.load.flooding and not self._delayed_answers
         self._delayed_answers += 1
@@ -182,7 +169,6 @@ class AttemptMessages:
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
-        """Stores the outcomes of attempts, and starts the reservations that the items name as `next`."""
         for item in items:
             if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
                 await progress_written.wait()
@@ -195,7 +181,6 @@ class AttemptMessages:
         attempt = self.owned.get(item.attempt_id)
         if attempt is not None:
             item.connection_id = self.connection_id
-            # Finishing a task of a sequence may make the next one ready, so this queue is worth a claim.
             item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
             if attempt.started_at is not None:
                 self.slow_keys.task_finished(
@@ -210,7 +195,7 @@ class AttemptMessages:
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.ref, running=True)
-            elif result.state is not None:  # The finish is stored, and this is the task's new state.
+            elif result.state is not None:
                 attempt = self.owned.drop(item.attempt_id)
                 task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
@@ -237,7 +222,7 @@ class AttemptMessages:
         return results
 
     async def _start_remaining(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
-        """Starts each `next` that has a free slot but could not start in the transaction of its finish."""
+        """Starts each `next` that could not start in the transaction of its finish."""
         remaining = {
             number: Item(item.next)
             for number, (item, result) in enumerate(zip(items, results, strict=True))
@@ -257,15 +242,13 @@ class AttemptMessages:
             if result.answer is Answer.RELEASED:
                 self.owned.drop(item.attempt_id)
             else:
-                # With `unsent`, the release is for an attempt that its claim has started, but the worker never ran.
                 self._forget(item.ref, running=item.ref.unsent)
         return results
 
     async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
-        """Releases unstarted attempts on the server's initiative. Returns the ids of the released attempts.
+        """Releases attempts that the worker has not begun, and returns the ids of those that were released.
 
-        One of them may count as running, if its claim has started it but its offer has not been sent. Its release is
-        retried during an outage, because the end of its lease would count as a lost attempt.
+        The release of a started one is retried during an outage, because the end of its lease would count as a loss.
         """
         # Callers choose the attempts before this coroutine runs, and an offer may have gone out since.
         attempts = [attempt for attempt in attempts if not (attempt.is_running and attempt.is_delivered)]
@@ -288,10 +271,7 @@ class AttemptMessages:
     async def _commit(
         self, queue: CommitQueue[AnyItem], items: Sequence[AnyItem], *, malformed: Answer = Answer.LOST
     ) -> list[Result]:
-        """Commits the valid items and refuses the others. Returns a result for every item, in the same order.
-
-        `malformed` is the answer to an id or token that Orbit cannot have issued.
-        """
+        """Commits the valid items. `malformed` answers an id or token that Orbit cannot have issued."""
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
         for item in valid:
@@ -302,7 +282,6 @@ class AttemptMessages:
         return [refusal or next(results) for refusal in refusals]
 
     def _complete_ref(self, ref: AttemptRef) -> None:
-        """Adds what the worker does not send: the credential's scope, and the task if the attempt is owned here."""
         ref.namespace_id = self.principal.namespace_id
         ref.queue_scope = self.principal.queue_scope
         attempt = self.owned.get(ref.attempt_id)
@@ -310,11 +289,9 @@ class AttemptMessages:
             ref.task_id = attempt.task_id
 
     def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
-        """Drops an attempt whose fencing token the database no longer accepts.
+        """Drops an attempt after a refusal, unless the message had another token or was meant for another state.
 
-        It is kept if the refused message had another token, or did not suit its state: a `renew` for a reservation is
-        refused, but the worker may yet start it. `running` is the state that the message was meant for, or None if the
-        state does not matter.
+        For example, a `renew` for a reservation is refused, but the worker may yet start it.
         """
         attempt = self.owned.find(ref)
         if attempt is not None and running in (None, attempt.is_running):

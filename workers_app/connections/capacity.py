@@ -1,10 +1,10 @@
-"""Calculates how many more tasks a worker can take. It does no I/O."""
+"""Calculates how many more tasks a worker can take."""
 
 from typing import NamedTuple
 
 
 class Capacity(NamedTuple):
-    """The limits that a worker has announced in `hello` and `resize`. `owned` is always a number of attempts."""
+    """The limits that a worker has announced in `hello` and `resize`."""
 
     total: int = 0
     reserve: int = 0
@@ -25,7 +25,6 @@ class Capacity(NamedTuple):
         return max(0, owned - self.total)
 
     def free_for_urgent(self, owned_urgent: int) -> int | None:
-        """How many more tasks above priority 0 the worker may own, or None if no slots are kept for normal ones."""
         if not self.normal_reserved_slots:
             return None
         return max(0, self.total - self.normal_reserved_slots - owned_urgent)

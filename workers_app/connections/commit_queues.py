@@ -1,11 +1,7 @@
 """Commits the messages of all connections in batches.
 
-Each application has one *dispatch loop*, which commits the finishes, releases and starts that arrived during its last
-transaction. If the next claim is for one of the finishing workers, the dispatcher lends it to the same transaction.
-
-Steps and renewals are batched separately. No thread waits for a locked task, and each application has a fair share of
-the threads, so a long lock on one application's rows does not delay the others. Renewals have a thread and a database
-connection of their own, and may also borrow the threads of the other messages.
+An application's finishes, releases and starts share a transaction, which may also claim. No thread waits for a locked
+task, and each application has a fair share of the threads, so a long lock on one's rows does not delay the others.
 """
 
 import asyncio
@@ -37,8 +33,8 @@ from workers_app.claiming.dispatcher import LentClaim
 from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
 BATCH_ITEMS_MAX = 128
-REQUESTS_MAX = 8192  # messages that may wait in one commit queue
-WAITING_MAX = 1024  # jobs that may wait for a thread of one pool
+REQUESTS_MAX = 8192
+WAITING_MAX = 1024
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
@@ -56,10 +52,7 @@ class CommitQueue[T: Item]:
         )
 
     async def run(self, items: Sequence[T], *, application_id: str) -> Sequence[Result]:
-        """Returns the results after they are committed. Items whose task is locked are retried with backoff.
-
-        Raises PoolSaturated or the database's error, and OperationalError if a task stays locked.
-        """
+        """Returns the results after the commit. Raises PoolSaturated or the database's error."""
         results = list(await self._batcher.run(items, key=application_id))
         give_up_at = time.monotonic() + TRANSACTION_SECONDS_MAX
         pause = LOCKED_PAUSE_SECONDS_MIN
@@ -75,7 +68,6 @@ class CommitQueue[T: Item]:
 
 
 # Takes the number of finishes by connection, and the queues in which they may make a sequence's next task ready.
-# Returns a claim to run in the same transaction and a future for its outcome, or None.
 CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 
@@ -93,7 +85,6 @@ class CommitQueues:
         self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)
 
     async def _cycle(self, items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
-        """Commits one batch of an application's dispatch loop, together with a claim if the dispatcher lends one."""
         finishes = [item for item in items if isinstance(item, FinishItem)]
         successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
         finishes_by_connection = Counter(item.connection_id for item in finishes)
@@ -106,8 +97,7 @@ class CommitQueues:
             results, outcome = await pool.run(lambda: run_cycle(_with_tasks(items), request), key=key)
             return results
         finally:
-            # The claimed tasks take the slots of the finished attempts, so the connections must drop those first.
-            # `call_soon` therefore delays the outcome until the results have been passed on.
+            # The connections must drop the finished attempts before they get the tasks that take those slots.
             asyncio.get_running_loop().call_soon(outcome_future.set_result, outcome)
 
     def close(self, *, wait_seconds: float) -> None:
@@ -116,7 +106,7 @@ class CommitQueues:
 
 
 def _renew(items: Sequence[RenewItem]) -> list[Result]:
-    with using_reserve():  # This reserve is in the pool of database connections. It is unrelated to a worker's.
+    with using_reserve():
         return attempts.renew(_with_tasks(items), wait=False)
 
 
@@ -132,12 +122,8 @@ def _may_retry_in_parts(error: BaseException) -> bool:
 
 
 def _with_tasks[T: Item](items: Sequence[T]) -> Sequence[T]:
-    """Fills in the task ids that the connections did not know, in place, and returns the items.
-
-    A worker names only the attempt, and its connection knows the task only while it owns that attempt. If the database
-    cannot find the attempt, the task id stays `UNKNOWN_TASK`, and the item is later answered LOST.
-    """
-    unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)  # by namespace and scope
+    """Fills in the task ids that the connections did not know. An item whose attempt is not found is answered LOST."""
+    unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)
     for item in items:
         for ref in item.attempts:
             if ref.task_id == UNKNOWN_TASK:

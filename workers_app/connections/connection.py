@@ -2,9 +2,8 @@
 
     opened() -> received(hello) -> received(...) -> end() -> lost()
 
-Each message is answered in its own asyncio task, so reading from the socket does not wait for the database. `end`
-starts the close, and `lost` reports that the socket has disconnected, with or without `end`. The consumer calls
-`opened`, `received` and `lost` one at a time.
+Each message is answered in its own asyncio task, so reading does not wait for the database. `end` starts the close, and
+`lost` reports the disconnect, with or without `end`.
 """
 
 import asyncio
@@ -26,11 +25,6 @@ CLOSE_WAIT_SECONDS = 1.0
 
 
 class State(Enum):
-    """The server closes the socket (OPEN, CLOSING, CLOSED), or it disconnects first (OPEN, LOST).
-
-    If `end` is called for a LOST connection, it becomes CLOSED.
-    """
-
     OPEN = auto()
     CLOSING = auto()  # The server has decided to close. Pending answers are still sent.
     LOST = auto()  # The socket disconnected before the server decided to close.
@@ -58,8 +52,6 @@ class NodeServices(Services, Protocol):
 
 
 class WorkerConnection:
-    """One WebSocket connection of a worker. `principal` is the credential that authenticated its HTTP request."""
-
     def __init__(
         self, *, connection_id: str, principal: Principal, address: str, transport: Transport, node: NodeServices
     ) -> None:
@@ -95,8 +87,7 @@ class WorkerConnection:
     def opened(self, *, api_refusal: str | None = None) -> None:
         """Starts the timeout for `hello`.
 
-        `api_refusal` says why the worker's HTTP requests would fail, for example because the host name is not allowed.
-        `welcome` includes that reason. The worker is still served, because plain tasks make no HTTP requests.
+        `api_refusal` says why the worker's HTTP requests would fail. It is still served, because plain tasks make none.
         """
         self._api_refusal = api_refusal
         self._hello_wait.start(on_timeout=lambda reason: self.end(CloseCode.SILENT, reason))
@@ -172,14 +163,10 @@ class WorkerConnection:
         await self._transport.send(text)
 
     async def wait_for_reader(self) -> None:
-        """Waits until the worker has read most of what was sent.
-
-        Call it before sending bulk data, so that other messages never queue behind much of it.
-        """
+        """Waits until the worker has read most of what was sent, so that messages never queue behind much bulk data."""
         await self._transport.wait_for_reader()
 
     def end(self, code: CloseCode, reason: str, *, in_reply_to: int | None = None) -> None:
-        """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers."""
         if self.has_started_closing:
             return
         self._state = State.CLOSED if self.is_disconnected else State.CLOSING
@@ -199,10 +186,7 @@ class WorkerConnection:
         await self._transport.close(code.value, reason)
 
     async def lost(self, by_socket: Closure | None = None) -> None:
-        """Handles the disconnect, and removes the connection from the server.
-
-        `by_socket` says why the server's socket has closed by itself, for example after a frame that was too large.
-        """
+        """Handles the disconnect. `by_socket` says why the server's socket has closed by itself."""
         closure = self._closure or by_socket
         self._state = State.CLOSED if self.has_started_closing else State.LOST
         self._hello_wait.stop()

@@ -25,14 +25,14 @@ from workers_app.protocol.server_messages import RevokeReason
 class WorkerDrain(Enum):
     NONE = auto()
     REQUESTED = auto()
-    ANSWERED = auto()  # The server answered. It sends `drained` when the connection owns no attempts.
-    COMPLETE = auto()  # The server is sending `drained` and then closes.
+    ANSWERED = auto()
+    COMPLETE = auto()
 
 
 class ServerDrain(Enum):
     NONE = auto()
-    REQUESTED = auto()  # The server sends `drain`. At shutdown, the server closes the connection later.
-    CLOSE_WHEN_EMPTY = auto()  # An operator's drain: the connection closes when it owns no attempts.
+    REQUESTED = auto()
+    CLOSE_WHEN_EMPTY = auto()
 
 
 class Closable(Protocol):
@@ -59,7 +59,6 @@ class Drains:
         return self._worker is not WorkerDrain.NONE or self._server is not ServerDrain.NONE
 
     async def for_worker(self) -> None:
-        """Handles the worker's `drain`. Call `worker_was_answered` after sending the answer."""
         if self._worker is WorkerDrain.NONE:
             self._worker = WorkerDrain.REQUESTED
         self._offers.stop()
@@ -76,12 +75,10 @@ class Drains:
             self._background.spawn(self._attempts.release_unstarted(unsent))
 
     def for_operator(self) -> None:
-        """Starts an operator's drain. The worker gets the same `drain` as at a shutdown, so it reconnects."""
         if self._begin_server_drain():
             self._background.spawn(self._revoke_then_close_when_empty())
 
     def _begin_server_drain(self) -> bool:
-        """Stops the offers. Returns False if the server is already draining or closing the connection."""
         if self._server is not ServerDrain.NONE or self._connection.has_started_closing:
             return False
         self._server = ServerDrain.REQUESTED

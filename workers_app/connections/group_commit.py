@@ -1,12 +1,8 @@
 """Group commit: requests that arrive during a transaction share the next one.
 
-Batching adds no delay. An idle batcher commits the requests of one event loop iteration at once, and a busy one commits
-all queued requests together. Only if a transaction takes much longer than recent ones does the next one start
-concurrently. A failed batch is split and retried, so that one bad request cannot fail the others.
-
-Only requests with the same key (their application) share a transaction, so one application's lock waits do not delay
-another. The state belongs to one event loop; the transactions run in thread pools. HTTP submits arrive in threads, and
-`tasks_app/domain/tasks/submission/group_commit.py` batches those.
+An idle batcher commits at once. A second transaction starts concurrently only if the first takes much longer than
+recent ones. A failed batch is split and retried, so that one bad request cannot fail the others. Only requests with the
+same key (their application) share a transaction, so one application's lock waits do not delay another.
 """
 
 import asyncio
@@ -52,11 +48,10 @@ class _Queue[Item, Result]:
 
 
 class Batcher[Item, Result]:
-    """Batches requests. `transaction(items, pool, key)` commits a batch and returns a result for each item.
+    """Batches requests. `transaction` returns a result for each item, and `splits` says whether a failed batch may be
+    retried in parts.
 
-    A transaction uses the first of `pools` that has an idle thread for its key, so a batcher can own one thread and
-    borrow more. At most `requests_max` requests wait, and each key is limited to its share of them. `splits(error)`
-    says whether a batch that failed with `error` may be retried in smaller parts.
+    A transaction uses the first of `pools` that has an idle thread, so a batcher can own one thread and borrow more.
     """
 
     def __init__(
@@ -76,15 +71,13 @@ class Batcher[Item, Result]:
         self._requests_max = requests_max
         self._splits = splits
         self._load = load
-        # How long to wait for a running transaction: a multiple of recent durations, and at least `wait_seconds`.
         self._patience = patience.Patience(wait_seconds)
         self._queues: dict[Hashable, _Queue[Item, Result]] = {}
         self._waiting = 0
 
     async def run(self, items: Sequence[Item], *, key: Hashable) -> Sequence[Result]:
-        """Returns the results for `items` after the commit. Raises PoolSaturated or the transaction's error."""
+        """Returns the results after the commit. Raises PoolSaturated or the transaction's error."""
         queue = self._queues.get(key) or _Queue(key)
-        # A key may use at most 75% of the places that the other keys leave.
         if not may_take(len(queue.waiting), self._requests_max - self._waiting):
             raise PoolSaturated("too many requests are waiting")
         self._queues[key] = queue
@@ -92,15 +85,11 @@ class Batcher[Item, Result]:
         queue.waiting.append(request)
         self._waiting += 1
         if len(queue.waiting) == 1:
-            # Flush only after the other requests of this event loop iteration have arrived, so that they join.
+            # The other requests of this event loop iteration can then join.
             asyncio.get_running_loop().call_soon(self._flush, queue)
         return await request.results
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
-        """Starts transactions for the waiting requests, or sets a timer if they must wait for a running one.
-
-        While a transaction of this key runs, a second one starts only if the first is overdue and a thread is idle.
-        """
         while queue.waiting:
             if queue.active:
                 remaining = self._seconds_until_concurrent(queue)
@@ -109,10 +98,10 @@ class Batcher[Item, Result]:
                     return
             pool = next((pool for pool in self._pools if pool.is_idle_for(queue.key)), None)
             if pool is None:
-                if queue.active:  # A transaction of this key is running, so try again later with a larger batch.
+                if queue.active:  # Try again later, with a larger batch.
                     self._flush_after(queue, self._patience.seconds)
                     return
-                pool = self._pools[0]  # Other keys are using all threads, so wait in the first pool.
+                pool = self._pools[0]  # Other keys are using all threads.
             batch = self._take(queue)
             if batch:
                 self._start(queue, batch, pool)
@@ -135,10 +124,7 @@ class Batcher[Item, Result]:
         self._flush(queue)
 
     def _take(self, queue: _Queue[Item, Result]) -> list[_Request[Item, Result]]:
-        """Removes and returns the oldest requests that fit into one batch, skipping canceled requests.
-
-        The first request is taken even if it has more than `items_max` items, because a request is never split.
-        """
+        """Removes the oldest requests that fit into a batch. A request is never split, so the first is always taken."""
         batch: list[_Request[Item, Result]] = []
         count = 0
         while queue.waiting:
@@ -184,11 +170,7 @@ class Batcher[Item, Result]:
                 request.results.set_result(part)
 
     async def _commit_in_parts(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
-        """Retries a failed batch in parts.
-
-        Requests with different types of items are retried concurrently, so that no type waits for another's lock.
-        A batch of one type is retried in halves.
-        """
+        """Retries a failed batch. Different types of items go concurrently, so that none waits for another's lock."""
         by_kind: dict[frozenset[type], list[_Request[Item, Result]]] = defaultdict(list)
         for request in batch:
             by_kind[frozenset(map(type, request.items))].append(request)

@@ -1,4 +1,4 @@
-"""Waits for a worker's first message, `hello`, and builds the session's claimant and the answer, `welcome`."""
+"""Waits for a worker's `hello`, and builds the answer, `welcome`."""
 
 import asyncio
 from collections.abc import Callable
@@ -50,7 +50,7 @@ def claimant(principal: Principal, hello: Hello, opened: OpenedSession) -> Claim
         policy=principal.policy,
         session_id=opened.session_id,
         queue_ids=opened.queue_ids,
-        handler_refs=tuple(sorted(opened.capabilities)),  # Its keys are the ids of the worker's handlers.
+        handler_refs=tuple(sorted(opened.capabilities)),
         resource_keys=hello.resource_keys,
     )
 
@@ -67,7 +67,7 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         namespace_policy=principal.policy,
         resumed=opened.resumed,
         held=opened.owned,
-        # None tells the worker to send no logs: it does not support them, or the server keeps none.
+        # None tells the worker to send no logs.
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
         inquiries=hello.inquiries,
         api_refusal=api_refusal,

@@ -1,8 +1,4 @@
-"""Replies to a worker's `inquire` and `answer` messages.
-
-The server announces that inquiries are due, and the worker fetches one and reports its finding. The *subject* of an
-inquiry is its queue, handler and kind, which decide who can answer it.
-"""
+"""Replies to `inquire` and `answer`. An inquiry's *subject* is its queue, handler and kind."""
 
 from collections.abc import Collection, Iterable
 
@@ -17,11 +13,9 @@ from workers_app.sessions import OpenedSession
 
 
 class InquiryMessages:
-    """Serves one session. Unless its `hello` set `inquiries`, it gets no inquiry and its answers are refused."""
-
     def __init__(self, principal: Principal, hello: Hello, opened: OpenedSession, pool: BoundedPool) -> None:
         self.is_enabled = hello.inquiries
-        self._capabilities = opened.capabilities if hello.inquiries else {}  # (name, version) by handler id
+        self._capabilities = opened.capabilities if hello.inquiries else {}
         declared = hello.capabilities()
         self.declarations = {handler_ref: declared[handler] for handler_ref, handler in self._capabilities.items()}
         self._respondent = Respondent(principal.credential_id, hello.worker_name, opened.queue_ids, self.declarations)
@@ -33,14 +27,12 @@ class InquiryMessages:
         return any(map(self._respondent.can_answer, due))
 
     def runs(self, subject: Subject) -> bool:
-        """Whether the worker serves the subject's queue and handler, even if it cannot answer inquiries."""
         return subject.queue_id in self._respondent.queue_ids and subject.handler_ref in self._handler_refs
 
     async def reply_to(self, message: Inquire | Answer) -> str:
         return await self._pool.run(lambda: self._reply_to(message), key=self._principal.application_id)
 
     def _reply_to(self, message: Inquire | Answer) -> str:
-        """Records an answer, or takes the next inquiry, and returns the reply. Runs in a database thread."""
         if isinstance(message, Answer):
             return server_messages.answered(re=message.seq, outcome=answering.answer(self._respondent, message.reply))
         question = asking.take(self._respondent)
@@ -52,10 +44,8 @@ class InquiryMessages:
 
 
 def undeclared_subjects(due: Iterable[Subject], workers: Collection[InquiryMessages]) -> list[Subject]:
-    """Returns the subjects of inquiries that would never be answered, so that the hub can close them.
-
-    Such an inquiry asks whether a task that was restored from a backup has already run. Some of the workers run the
-    task's handler, but none has declared a way to find that out.
+    """Returns the subjects that nobody will answer: workers run the handler, but none can tell whether a restored task
+    has already run.
     """
     return [
         subject

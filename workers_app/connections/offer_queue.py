@@ -1,4 +1,4 @@
-"""Queues the offers of one connection and sends them in order, as fast as the worker reads them."""
+"""Sends the offers of one connection in order, as fast as the worker reads them."""
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
@@ -8,10 +8,8 @@ from workers_app.background import Background
 
 
 class OfferQueue:
-    """The offers that have not been sent yet. Use it only from the event loop.
-
-    An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of their
-    IDs. `on_stopped` is called when sending stops, also after an error.
+    """An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of their
+    IDs. `on_stopped` is also called after an error.
     """
 
     def __init__(
@@ -26,8 +24,8 @@ class OfferQueue:
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
-        # The offer being sent. Sending yields to the event loop only when the socket is blocked, so other code finds
-        # this set only while the worker is not reading.
+        # Sending yields only when the socket is blocked, so other code finds this set only while the worker is not
+        # reading.
         self._current: Offer | None = None
         self._background = Background()
 
@@ -53,7 +51,6 @@ class OfferQueue:
         self._offers.clear()
 
     def start_sending(self) -> bool:
-        """Sends the offers in the background. Returns False if none is ready, or if they are already being sent."""
         if self._is_sending or not self.has_ready_offer:
             return False
         self._is_sending = True

@@ -1,8 +1,7 @@
 """Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
 
-In a backlog of short tasks, a claim also starts tasks that are not safe to repeat, so that no slot waits for a commit.
-Such an offer is *withheld* until the worker reports a free slot. If the worker dies first, the task cannot have run,
-and is queued again instead of becoming UNKNOWN.
+Unsafe starts are made only in a backlog of short tasks. If the worker dies while one is withheld, the task cannot have
+run, and is queued again instead of becoming UNKNOWN.
 """
 
 import asyncio
@@ -38,11 +37,7 @@ STALLS_PER_RESERVATION = 20
 
 
 class Offers:
-    """Keeps one worker supplied with tasks. It implements `WorkerConnection` (`claiming/registrations.py`).
-
-    `on_released` is called after tasks were released because they could not be offered. The session then requests
-    other tasks, or completes a drain.
-    """
+    """Keeps one worker supplied with tasks. `on_released` is called after unsent offers were released."""
 
     def __init__(
         self,
@@ -58,14 +53,14 @@ class Offers:
         self.connection_id = attempts.connection_id
         self.claimant = handshake.claimant(attempts.principal, hello, opened)
         self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
-        self._lease_lost_at: int | None = None  # When the worker became silent; None while it is not silent.
+        self._lease_lost_at: int | None = None
         self._attempts = attempts
         self._owned = attempts.owned
         self._dispatcher = dispatcher
         self._send = send
         self._wait_for_reader = wait_for_reader
         self._on_released = on_released
-        self._capabilities = opened.capabilities  # (name, version) by handler id
+        self._capabilities = opened.capabilities
         self._is_strict = self.claimant.policy is Policy.STRICT
         self._starts_on_offer = hello.start_on_offer
         self._is_stopped = False
@@ -80,7 +75,7 @@ class Offers:
             self.request_tasks()
 
     def stop(self) -> None:
-        """Stops the offers for good. The tasks of a claim that is still running are released by `deliver`."""
+        """Stops the offers for good. `deliver` releases the tasks of a claim that is still running."""
         self._is_stopped = True
         self._dispatcher.unregister(self.connection_id)
         self._unsent.clear()
@@ -92,16 +87,13 @@ class Offers:
         self.request_tasks()
 
     def request_tasks(self) -> None:
-        """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
-        # While earlier offers are still waiting to be sent, the worker is reading slowly, and gets no more.
+        # A worker that is reading slowly gets no more.
         task_count = 0 if self._unsent.has_ready_offer else self._claimable.worth_claiming(len(self._owned))
         self._dispatcher.want(self.connection_id, task_count, urgent_capacity=self.free_urgent_slots)
 
     def capacity_after(self, ended: int) -> int:
-        """The number of tasks to claim in the transaction that finishes `ended` attempts.
-
-        It is 0 while the worker reads its offers too slowly, and if it keeps slots for normal priorities. Such a worker
-        gets its tasks from separate claims.
+        """The number of tasks to claim in the transaction that finishes `ended` attempts. With 0, the worker gets its
+        tasks from separate claims.
         """
         if self._unsent.is_backed_up or self.capacity.normal_reserved_slots:
             return 0
@@ -124,7 +116,7 @@ class Offers:
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
-        # In a STRICT namespace no key counts as slow, because skipping its tasks could pass over an urgent one.
+        # Under STRICT, skipping a slow key's tasks could pass over an urgent one.
         if not self.reserve or self._is_strict:
             return frozenset()
         return self._attempts.slow_keys.current(self._attempts.clock.now_us())
@@ -135,11 +127,8 @@ class Offers:
 
     @property
     def starter_for_claims(self) -> Starter | None:
-        """The worker, if a claim may start attempts for it instead of reserving them.
-
-        A claim may not do so for a silent worker, whose machine may be down: each offer would use up an attempt.
-        """
-        # In a STRICT namespace, a task that may have to wait for a slot must be able to yield to a more urgent one.
+        """The worker, if a claim may start attempts for it. For a silent one, each offer could use up an attempt."""
+        # Under STRICT, a task that waits for a slot must be able to yield.
         may_have_to_yield = self._is_strict and bool(self.reserve or self.capacity.normal_reserved_slots)
         may_start = self._starts_on_offer and not self.is_worker_silent and not may_have_to_yield
         return self._attempts.starter if may_start else None
@@ -193,10 +182,9 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases the offers that have waited too long to be sent, and ends the restriction of a long-silent worker.
+        """Releases stale offers, and ends the restriction of a long-silent worker.
 
-        Heartbeats are optional, so a silent worker may just be idle. It still counts as silent until it sends a
-        message, so claims only reserve tasks for it.
+        Heartbeats are optional, so that worker may just be idle. Until it sends a message, claims only reserve for it.
         """
         if self._unsent or self._unsent.is_sending:
             self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])
@@ -218,15 +206,13 @@ class Offers:
             self.withdraw(surplus)
         self._unsent.extend(offers[:free_capacity])
         self._unsent.start_sending()
-        # `call_soon` lets the sending go first. If offers are still ready then, the worker is reading slowly, and
-        # `request_tasks` asks for none.
+        # The sending goes first, so that `request_tasks` sees whether the worker is reading slowly.
         asyncio.get_running_loop().call_soon(self.request_tasks)
 
     def send_ready(self) -> None:
         self._unsent.start_sending()
 
     def withdraw(self, attempts: Sequence[OwnedAttempt]) -> None:
-        """Releases, in the background, those of the attempts whose offer is still queued."""
         queued = [attempt for attempt in attempts if attempt.stage is Stage.QUEUED]
         for attempt in queued:
             attempt.stage = Stage.WITHDRAWN
@@ -252,10 +238,7 @@ class Offers:
     # -- Revoking
 
     def reservations_that_could_yield(self) -> list[OwnedAttempt]:
-        """Returns the reservations that an urgent task could replace: the unstarted ones of a full STRICT session.
-
-        If the worker has free capacity, there are none, because an urgent task can be claimed without replacing one.
-        """
+        """Returns the unstarted attempts of a full STRICT session. With free capacity, an urgent task replaces none."""
         if not self._is_strict or self._is_stopped or self.capacity.free(len(self._owned)):
             return []
         return self._owned.unstarted_newest_first()
@@ -265,7 +248,6 @@ class Offers:
         await self.revoke(self._owned.unstarted_newest_first()[:excess], RevokeReason.CAPACITY)
 
     async def revoke_paused(self, queue_ids: frozenset[str]) -> None:
-        """Revokes the reservations in paused queues, because they cannot start."""
         unstarted = [attempt for attempt in self._owned.unstarted_newest_first() if attempt.queue_id in queue_ids]
         if unstarted:
             await self.revoke(unstarted, RevokeReason.QUEUE_PAUSED)
@@ -283,7 +265,7 @@ class Offers:
 
 
 def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
-    """Whether the offer is still unsent, and might reach the worker too late to be started or renewed."""
+    """Whether an unsent offer might reach the worker too late to be started or renewed."""
     if attempt.is_delivered:
         return False
     if attempt.is_running:

@@ -1,7 +1,6 @@
 """Tracks the attempts that one connection owns, and when each lease, deadline or timeout expires.
 
-Times are microseconds since the epoch, by the database's clock. This is only bookkeeping: the database decides who may
-run a task.
+Times are by the database's clock. This is only bookkeeping: the database decides who may run a task.
 """
 
 import heapq
@@ -21,8 +20,6 @@ ExpiryReason = RevokeReason | CancelReason
 
 
 class Stage(Enum):
-    """How far an attempt has got between the connection and its worker."""
-
     QUEUED = auto()  # Its offer has not been sent.
     WITHDRAWN = auto()  # Its offer will never be sent, and it is being released.
     OFFERED = auto()
@@ -41,12 +38,12 @@ class OwnedAttempt:
     fairness_key: str | None = None
     is_in_sequence: bool = False
     started_at: int | None = None
-    deadline_at: int | None = None  # of the whole task
+    deadline_at: int | None = None
     attempt_timeout_ms: int | None = None
-    timeout_at: int | None = None  # of this attempt: its start plus `attempt_timeout_ms`
+    timeout_at: int | None = None
     stage: Stage = Stage.OFFERED
     suits_unsafe_start: bool = False
-    early_renewals: int = 0  # renewals that came too early, minus those on time; if it is high, answers are delayed
+    early_renewals: int = 0  # minus those on time
     renewed_at: int = 0  # 0 until the first renewal
     cancels_sent: frozenset[CancelReason] = frozenset()
 
@@ -78,18 +75,14 @@ class OwnedAttempt:
         return self.stage is Stage.QUEUED and self.is_running and self.suits_unsafe_start
 
     def as_ref(self, namespace_id: str) -> AttemptRef:
-        """Identifies the attempt for a release.
-
-        A claim can start an attempt before it is offered. Callers release a running attempt only if its offer was never
-        sent, so `unsent` is set for every running one.
-        """
+        """Identifies the attempt for a release. Release a running one only if its offer was never sent."""
         return AttemptRef(
             self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running, may_be_unsafe=True
         )
 
 
 class OwnedAttempts:
-    """The reservations and running attempts of one connection. `on_first` is called when it stops being empty."""
+    """`on_first` is called when the connection stops being empty."""
 
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self._on_first = on_first
@@ -97,7 +90,7 @@ class OwnedAttempts:
         self.urgent = 0
         self.suiting_unsafe_starts = 0
         self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
-        self._by_task: dict[str, str] = {}  # task id -> attempt id
+        self._by_task: dict[str, str] = {}
         self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap of (time, number, attempt id, reason)
         self._numbers = count(1)  # breaks ties in the heap
 
@@ -127,7 +120,7 @@ class OwnedAttempts:
             self._on_first()
         self.drop(attempt.attempt_id)
         self._attempts[attempt.attempt_id] = attempt
-        if attempt.task_id:  # It is empty if the connection does not know the task.
+        if attempt.task_id:
             self._by_task[attempt.task_id] = attempt.attempt_id
         self.running += attempt.is_running
         self.urgent += attempt.priority > 0
@@ -137,7 +130,6 @@ class OwnedAttempts:
             self._watch_limits(attempt)
 
     def drop(self, attempt_id: str) -> OwnedAttempt | None:
-        """Removes and returns the attempt, if it is owned. `due` discards its timers later."""
         attempt = self._attempts.pop(attempt_id, None)
         if attempt is not None:
             self.running -= attempt.is_running
@@ -148,7 +140,7 @@ class OwnedAttempts:
         return attempt
 
     def started(self, attempt: OwnedAttempt, *, lease_until: int, started_at: int) -> None:
-        """Marks the attempt as running. `started_at` may be a little late, never early."""
+        """Marks the attempt as running. `started_at` may be late, never early."""
         self.extended(attempt, lease_until=lease_until)
         if not attempt.is_running:
             attempt.is_running, attempt.started_at = True, started_at
@@ -165,12 +157,10 @@ class OwnedAttempts:
         attempt.lease_until = lease_until
 
     def unstarted_newest_first(self) -> list[OwnedAttempt]:
-        """Returns the attempts that can be released: reservations, and running ones whose offer was never sent."""
         newest_first = reversed(self._attempts.values())
         return [attempt for attempt in newest_first if not (attempt.is_running and attempt.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
-        """Removes the expired timers, and returns the attempt id and the reason of each."""
         expiries = []
         while self._expiries and self._expiries[0][0] <= now_us:
             _, _, attempt_id, reason = heapq.heappop(self._expiries)

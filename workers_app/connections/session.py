@@ -1,7 +1,4 @@
-"""Serves a worker's session on one connection: answers its messages, and notifies it when an attempt must end.
-
-A worker that reconnects gets a new `Session` object, with the attempts that it still owns.
-"""
+"""Answers a worker's messages, and notifies it when an attempt must end. Each connection gets a new `Session`."""
 
 from collections.abc import Callable, Iterable
 from typing import Protocol
@@ -95,11 +92,7 @@ class Session:
         self.offers.worker_answered()
 
     async def answer(self, message: client_messages.SequencedMessage) -> None:
-        """Sends the answer to a message, or an `error` if it fails.
-
-        A long answer first waits until the worker has read earlier data. The answer to `renew` never waits, because the
-        worker's leases depend on it.
-        """
+        """Sends the answer to a message. That to `renew` never waits for the reader, because leases depend on it."""
         kind = type(message).__name__.lower()
         telemetry.MESSAGES.labels(type=kind).inc()
         try:
@@ -155,7 +148,6 @@ class Session:
         return results
 
     async def _append_logs(self, message: client_messages.Log) -> None:
-        # A worker may only write to the logs of attempts that this connection owns.
         own = [item for item in message.items if self.owned.find(item.ref)]
         if own and settings.ORBIT.retain_task_logs_days:
             lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
@@ -175,10 +167,7 @@ class Session:
             self._store_capacity()  # The explanations of why a task waits must not count these slots as free.
 
     def _store_capacity(self) -> None:
-        """Stores the worker's slots, and whether it is draining, in the session's row, where other servers read them.
-
-        The write is not awaited, because an old value does no harm.
-        """
+        """Stores the slots for other servers. The write is not awaited, because an old value does no harm."""
         connection_id = self._connection.connection_id
         capacity, draining = self.offers.capacity.slots, self.drains.has_begun
         self._background.spawn(
@@ -204,8 +193,7 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # If the task's event arrives before the timer, `reason` is the task's new state instead of LEASE_LOST. So
-            # the lease's time also shows whether the worker is silent.
+            # If the task's event arrives before the timer, `reason` is the task's new state instead of LEASE_LOST.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.
@@ -241,7 +229,7 @@ class Session:
     # -- Disconnect
 
     async def disconnected(self, closure: Closure | None) -> None:
-        """Releases the unstarted attempts. Running attempts keep their leases, so that the worker can resume them."""
+        """Releases the unstarted attempts. Running ones keep their leases, so that the worker can resume them."""
         self.offers.stop()
         connection_id, namespace_id = self._connection.connection_id, self._connection.principal.namespace_id
         unstarted = [attempt.as_ref(namespace_id) for attempt in self.owned.unstarted_newest_first()]

@@ -1,15 +1,13 @@
-"""Remembers the fairness keys whose latest task on one connection was slow. It does no I/O.
+"""Remembers the fairness keys whose latest task on one connection was slow.
 
-A worker's reserve is sized for short tasks. If one key's slow tasks filled it, they would take every slot in turn, and
-the other keys' next tasks would have to wait. Claims therefore keep such keys from filling the reserve.
+If one key's slow tasks filled a worker's reserve, they would take every slot in turn, and other keys would wait.
 """
 
 from typing import Final
 
 from tasks_app.instants import US_PER_MS
 
-# A task that takes this long gains little from a reserve. The time counts from the start that the server has recorded.
-# A claim can record that start itself, and the time then includes the task's wait in the reserve.
+# A task that takes this long gains little from a reserve. If the claim started it, its wait for a slot counts too.
 SLOW_US: Final = 500 * US_PER_MS
 BUSY_US: Final = 500 * US_PER_MS  # A queue counts as busy for this long after one of its short tasks has finished.
 KEYS_MAX: Final = 256
@@ -23,13 +21,11 @@ class SlowKeys:
         self._busy_until: dict[str, int] = {}  # by queue
 
     def current(self, now_us: int) -> frozenset[QueueAndKey]:
-        """Returns the slow keys. A key is left out while a queue other than its own is busy.
-
-        The busy queue would keep the reserve full, so a slow key that waits for a free slot would never get one.
+        """Returns the slow keys, except while another queue is busy. That would keep the reserve full, so a slow key
+        would never get a free slot.
         """
         self._busy_until = {queue_id: until for queue_id, until in self._busy_until.items() if until > now_us}
         busy_queues = self._busy_until.keys()
-        # The subset test holds if no queue is busy, or only the key's own.
         return frozenset((queue_id, key) for queue_id, key in self._keys if busy_queues <= {queue_id})
 
     def task_finished(self, queue_id: str, key: str | None, *, started_at: int, now_us: int) -> None:

@@ -1,10 +1,8 @@
-"""Parses the messages that workers send (`shared/worker_frames.py`), and turns their items into the domain's.
+"""Parses the messages that workers send, and turns their items into the domain's.
 
-Two kinds of fault are kept apart:
-
-- A message that is not JSON, or whose own structure is wrong, raises `ProtocolError`; the connection ends.
-- Whatever a task has produced concerns only its item. The item is marked, and the others are served as usual. A
-  malformed id or token gives it the token `NO_TOKEN`, bad progress sets `progress_fault`, and anything else `fault`.
+A message whose own structure is wrong raises `ProtocolError`, which ends the connection. Whatever a task has produced
+concerns only its item: a malformed id or token gives it the token `NO_TOKEN`, bad progress sets `progress_fault`, and
+anything else `fault`.
 """
 
 import re
@@ -60,24 +58,18 @@ _decode_sound: Final[Callable[[str], frames.WorkerMessage]] = msgspec.json.Decod
 
 
 class Capability(NamedTuple):
-    """A handler and its version, which a worker supports or a task requires. Compared byte for byte."""
-
     handler: str
     handler_version: str
 
 
 class Hello(frames.Hello):
-    """A worker's first message: who it is, and which tasks and features it supports."""
-
     def capabilities(self) -> dict[Capability, Declaration]:
-        """Returns its handlers, each with how it can find out whether an interrupted attempt took effect."""
         return {
             Capability(one.handler, one.handler_version): Declaration(one.atomic, one.reconcile_after_ms)
             for one in self.handlers
         }
 
     def check_policy(self, policy: Policy) -> None:
-        """Raises ProtocolError if `normal_reserved_slots` does not fit the namespace's policy."""
         if policy == Policy.STRICT and self.normal_reserved_slots >= self.capacity:
             raise ProtocolError("normal_reserved_slots: must be less than capacity")
         if policy != Policy.STRICT and self.normal_reserved_slots:
@@ -87,7 +79,7 @@ class Hello(frames.Hello):
 @dataclass(slots=True)
 class LogItem(Item):
     text: str  # whole lines
-    dropped: int  # the number of earlier lines that the worker dropped
+    dropped: int  # earlier lines
 
 
 @dataclass
@@ -98,8 +90,6 @@ class Answer:
 
 @dataclass
 class _Batch[T]:
-    """A message with one item for each attempt. Its answer repeats `seq`."""
-
     seq: int
     items: tuple[T, ...]
 
@@ -127,7 +117,6 @@ ClientMessage = Hello | SequencedMessage
 
 
 def parse_client_message(text: str) -> ClientMessage:
-    """Raises ProtocolError for an invalid message."""
     with suppress(InvalidArgument, msgspec.ValidationError):  # The second reading finds out what is wrong, and where.
         if is_strict(text):  # msgspec accepts duplicate keys and deep nesting.
             return _message(_decode_sound(text), {})
@@ -143,14 +132,13 @@ def parse_client_message(text: str) -> ClientMessage:
 
 
 def _readable_seq(root: JsonNode) -> int | None:
-    """Returns the `seq` of a frame that may be invalid, so that an error can refer to the message."""
     member = root.members().get("seq") if root.kind == "object" else None
     seq = int(member.raw) if member is not None and _POSITIVE_INTEGER.fullmatch(member.raw) else 0
     return seq if 1 <= seq <= frames.SEQ_MAX else None
 
 
 def _message(frame: frames.WorkerMessage, faults: Mapping[int, Fault]) -> ClientMessage:
-    """Checks a frame's values. `faults` are those of the items that are only stand-ins. Raises InvalidArgument."""
+    """Checks a frame's values. `faults` are those of the stand-ins for damaged items."""
     if isinstance(frame, frames.Hello):
         _require_valid(value_faults(frame))
         _check_server_version(frame.min_server_version)
@@ -189,7 +177,6 @@ def _require_valid(faults: list[Fault]) -> None:
 
 
 def _check_server_version(minimum: str | None) -> None:
-    """Refuses a worker that needs a newer server, before it is offered a task."""
     if minimum is None:
         return
     needed = [int(number) for number in minimum.split(".")]
@@ -199,7 +186,7 @@ def _check_server_version(minimum: str | None) -> None:
 
 
 def _ref(item: frames.HeldItem) -> AttemptRef:
-    """Reads an item's attempt id and fencing token. The connection adds the task and the namespace later."""
+    """Reads an item's attempt. The connection adds the task and the namespace later."""
     attempt_id, token = item.attempt_id, item.fencing_token
     if (
         _ID.fullmatch(attempt_id)
@@ -212,8 +199,6 @@ def _ref(item: frames.HeldItem) -> AttemptRef:
 
 def _release_item(sent: frames.ReleaseItem) -> Item:
     ref = _ref(sent)
-    # `unstarted` means that the claim has started the attempt, but the worker never ran it. The server treats that like
-    # an offer that it never sent.
     ref.unsent = sent.unstarted
     return Item(ref)
 
@@ -225,7 +210,7 @@ def _renew_item(sent: frames.RenewItem, fault: OrbitError | None) -> RenewItem:
 
 
 def _log_item(sent: frames.LogItem, fault: OrbitError | None) -> LogItem:
-    """Text that is too long is accepted, and the log keeps its end. `logged` has no items, so a fault is logged."""
+    """Reads log lines. The answer has no items, so a fault is written to the log."""
     text = storable(sent.text if sent.text.endswith("\n") else f"{sent.text}\n")
     if fault is None:
         return LogItem(_ref(sent), text, sent.dropped)

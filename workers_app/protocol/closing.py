@@ -28,7 +28,7 @@ ERROR_CODES: Final[dict[CloseCode, str]] = {
     CloseCode.NODE_FULL: "NODE_FULL",
 }
 
-# The close code for each error code with which opening a session can fail.
+# By the error code with which opening a session has failed.
 CLOSE_CODES: Final[dict[str, CloseCode]] = {
     "INVALID_ARGUMENT": CloseCode.PROTOCOL,
     "UNAUTHENTICATED": CloseCode.CREDENTIAL,
@@ -47,8 +47,6 @@ class Closure(NamedTuple):
 
 
 class ProtocolError(Exception):
-    """A message that ends its connection with 4400. `seq` is the message's, if it could be read."""
-
     def __init__(self, message: str, *, seq: int | None = None) -> None:
         super().__init__(message)
         self.message = message

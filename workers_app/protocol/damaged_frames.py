@@ -1,8 +1,7 @@
 """Reads a worker's frame that is not valid as a whole, so that one task's data never harms another task.
 
-A task's result, error, progress, log or step can be anything: half a character, `NaN`, a fraction where an integer
-belongs, or nested without end. An item with such data is replaced by a *stand-in* without it, and the frame is then
-parsed as usual. What is still wrong is the worker's own fault, and ends the connection.
+An item with bad data, such as half a character or `NaN`, is replaced by a *stand-in* without it. What is still wrong
+then is the worker's own fault, and ends the connection.
 """
 
 import json
@@ -25,16 +24,13 @@ _ITEMS_WITH_DATA: Final[dict[str, Any]] = {
     "step": frames.StepItem,
     "finish": frames.FinishItem,
 }
-# The members that come from the worker itself. All other declared members of an item come from its task.
+# All other members of an item come from its task.
 _WORKERS_OWN: Final = {"seq", "attempt_id", "fencing_token", "next", "task_id", "inquiry_id", "finding"}
 _REQUIRED_STAND_INS: Final = {"error": '{"code":"-","message":""}', "name": '"-"', "text": '""'}
 
 
 def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]]:
-    """Returns the message of a leniently parsed frame, and the faults of its stand-ins by their index.
-
-    An `answer` is its own only item. Raises InvalidArgument or Malformed.
-    """
+    """Returns the message, and the faults of its stand-ins by index. Raises InvalidArgument or Malformed."""
     members = root.members() if root.kind == "object" else {}
     kind, items = _word(members.get("type")), members.get("items")
     text, faults = root.raw, {}

@@ -18,7 +18,6 @@ def _schema_name(class_name: str) -> str:
 
 
 CHANNEL_ADDRESS: Final = "/v1/workers/connect"
-# The server's messages that are not the regular answer to one.
 UNSOLICITED: Final = tuple(_schema_name(frame.__name__) for frame in get_args(Notification))
 SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNSOLICITED)
 

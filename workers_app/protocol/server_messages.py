@@ -1,10 +1,6 @@
-"""Builds the messages that the server sends to workers (`shared/server_frames.py`) from the domain's values.
+"""Builds the frames that the server sends to workers. `re` is the sequence number of the message being answered.
 
-Each function returns the text of one frame. JSON written by users (payloads, results of steps) is embedded as it was
-sent, so that every digit survives. Instants arrive as microseconds since the epoch and leave as RFC 3339; fencing
-tokens and revisions leave as decimal strings.
-
-The parameter `re` is the sequence number of the worker's message that is being answered.
+Users' JSON is embedded as it was sent, so that every digit survives.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -31,8 +27,7 @@ if TYPE_CHECKING:
     from tasks_app.domain.tasks.unknown.inquiries.answering import Answered
     from tasks_app.domain.tasks.unknown.inquiries.asking import Question
 
-# Formatting instants is half the work of building a message. The attempts of one transaction share theirs, so a small
-# cache saves most of it.
+# Formatting instants is half the work of building a message, and the attempts of one transaction share theirs.
 _timestamp: Final = lru_cache(maxsize=64)(format_rfc3339)
 _ITEM_REPLIES: Final[dict[str, Callable[[int, list[Any]], Message]]] = {
     "started": frames.Started,
@@ -90,14 +85,14 @@ def _held(task: TaskRow) -> frames.HeldAttempt:
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
     task = claimed.task
-    is_running = task.state is TaskState.RUNNING  # the claim has started it already
+    is_running = task.state is TaskState.RUNNING
     lease_until = _timestamp(task.lease_until)
     frame = frames.Offer(
         attempt_id=task.attempt_id or "",
         fencing_token=str(task.fencing_token),
         reserved_until=lease_until,
         started=frames.Lease(lease_until) if is_running else None,
-        limited=claimed.is_limited or None,  # It takes a scarce permit, so it should not wait in a worker's reserve.
+        limited=claimed.is_limited or None,
         task=_task(claimed, capability, policy, queue_scope, task.attempts if is_running else task.attempts + 1),
     )
     return _text(frame)
@@ -106,11 +101,6 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
 def _task(
     claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None, attempt: int
 ) -> frames.OfferedTask:
-    """Returns the `task` member of an offer or an inquiry.
-
-    `queue_scope` has the queues that the worker's credential may use, or is None for all. The task's parent is named
-    only if it is in one of them.
-    """
     task = claimed.task
     may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
     return frames.OfferedTask(
@@ -241,7 +231,6 @@ def cancel(*, attempt_id: str, reason: CancelReason) -> str:
 
 
 def drain() -> str:
-    """Asks the worker to finish or release its attempts and to reconnect elsewhere."""
     return _text(frames.NodeDrain())
 
 

@@ -1,7 +1,7 @@
-"""Commits a tenant's finishes, releases and starts, and a claim, in one transaction. Here, that is called a *cycle*.
+"""Commits a tenant's finishes, releases and starts, and a claim, in one transaction, called a *cycle*.
 
-A transaction costs about the same for one task as for thirty. If the shared transaction fails or waits for a lock, it
-is retried in parts, so that a claim or start never delays a finish.
+A transaction costs about the same for one task as for thirty. If it fails or waits for a lock, it is retried in parts,
+so that a claim or start never delays a finish.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,6 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
-# The outcome of a claim that was skipped. `may_have_more` makes the claim scheduler try again.
 _CLAIM_AGAIN = ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
 
 
@@ -30,9 +29,9 @@ class Cycle(NamedTuple):
 
 
 def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cycle:
-    """Commits the items as `attempts.move` does, and claims. `request.limit` includes the slots that finishes free.
+    """Commits the items and claims. `request.limit` includes the slots that finishes free.
 
-    If starts fail together with other items, the error is raised. The caller then retries each kind separately.
+    If starts fail together with other items, the caller retries each kind separately.
     """
     if request is None and not _mixes_starts_with_others(items):
         return Cycle(attempts.move(items, wait=False), None)
@@ -46,8 +45,7 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
     except Exception as error:
         if request is not None and isinstance(error, RunningLimit):  # Another server has taken the last permits.
             return Cycle(run_cycle(items).results, _claim_separately(request))
-        # The caller retries a mix of starts and other items, one kind at a time. Retrying here is no use after a lost
-        # connection (`is_lost`), and unsafe if the claim may have committed.
+        # Retrying here is no use after a lost connection, and unsafe if the claim may have committed.
         if _mixes_starts_with_others(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         log_fallback("dispatch cycle", error)
@@ -80,12 +78,11 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
             claimed = _claim(ledger, batch, request, first_read, items, results)
         starting.flush_and_spend(ledger, batch)
         if claimed is not None:
-            claims.confirm(tx, claimed)  # This raises RunningLimit if another claim has used up a start rate.
+            claims.confirm(tx, claimed)
         attempts.pass_crash_points(items, "before_commit")
         return Cycle(results, claimed)
 
     def verify(unconfirmed: Cycle) -> Cycle:
-        """After a COMMIT without a reply, repeats the items, which is safe, and looks up which offers exist."""
         results = attempts.move(items, wait=False)
         if unconfirmed.claimed is None:
             return Cycle(results, None)
@@ -97,7 +94,6 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
 def _lock_and_read_for_claim(
     tx: Tx, items: Sequence[Item], request: ClaimRequest
 ) -> tuple[StartBatch, FirstRead | None]:
-    """Locks the items' tasks. The same round trip reads the claim's limits and, where possible, its index."""
     first_read = None if _may_advance_sequence(items) else plan_first_read(tx, request)
     limits_query = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
     if first_read is None:
@@ -128,7 +124,7 @@ def _claim(
 
 
 def _all_slots_freed(items: Sequence[Item], results: Sequence[Result]) -> bool:
-    """Whether every finish has freed its slot. The claim's limit counts on that, and is too high otherwise."""
+    """Whether every finish has freed its slot, as the claim's limit assumes."""
     finishes = (result for item, result in zip(items, results, strict=True) if isinstance(item, FinishItem))
     return all(result.answer in FREES_SLOT for result in finishes)
 

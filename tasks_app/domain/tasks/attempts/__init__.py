@@ -1,6 +1,6 @@
-"""Records what a worker does with a reserved task. Start with `attempts.py`, which runs the transactions.
+"""Records what a worker does with a reserved task. Start with `move`, which runs the transaction.
 
 An *item* is one start, renewal, finish or release that a worker has sent. A finish carries a *report* of the outcome,
 which is *late* if the attempt has already ended. It can name a *successor*: a reserved task for the slot that becomes
-free. A *starter* is the worker session that asks for a start. `records/rows.py` explains a running task's time limits.
+free. A *starter* is the worker session that asks for a start. `TaskRow` has a running task's time limits.
 """

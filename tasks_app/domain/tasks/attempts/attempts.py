@@ -1,10 +1,8 @@
 """Starts, renews, finishes and releases attempts on behalf of workers.
 
-Each operation runs one transaction, and returns one result per item. It is safe to repeat if a COMMIT gets no reply.
-
-An item must match the attempt id and fencing token in the locked row, so a worker that has lost its lease is refused
-however late its message arrives. A refused item never affects the others. With `wait=False`, an item whose task is
-locked by another transaction is answered LOCKED, and the caller tries again.
+Each operation is one transaction, is safe to repeat, and returns one result per item. An item must match the attempt id
+and fencing token in the locked row, so a worker that has lost its lease is refused however late its message arrives.
+With `wait=False`, an item whose task is locked is answered LOCKED.
 """
 
 from collections.abc import Iterator, Sequence
@@ -29,17 +27,15 @@ from tasks_app.rules.attempt_items import (
     StartItem,
 )
 
-_RATE_LIMIT_RACES_MAX = 8  # how often a start is repeated because another transaction used up a rate limit first
+_RATE_LIMIT_RACES_MAX = 8
 _VERBS: dict[type[Item], str] = {FinishItem: "finish", ReleaseItem: "release", StartItem: "start"}
 
 
 def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
     """Commits any mix of finishes, releases and starts.
 
-    - A `FinishItem` is answered COMMITTED, ALREADY if it is repeated, or LOST if it is late. `Result.next` answers the
-      start of its successor. If the finish freed the slot but that is None, the successor needs a `StartItem`.
-    - A `ReleaseItem` requeues a task that has not run. It keeps its position, and no attempt is counted.
-    - A `StartItem` starts an attempt. A worker may run a task only after STARTED, which also answers a repeated start.
+    A worker may run a task only after STARTED, which also answers a repeated start. If a finish has freed its slot but
+    `Result.next` is None, its successor needs a `StartItem`.
     """
     if not items:
         return []
@@ -49,7 +45,6 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
 
 
 def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
-    """Locks the tasks of the items and their successors. `claim_queries` are sent in the same round trip."""
     starts = [item for item in items if isinstance(item, StartItem)]
     for item in items:
         if isinstance(item, FinishItem) and item.next_start is not None:
@@ -59,7 +54,7 @@ def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Q
 
 
 def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:
-    """Does what `move` does, but in the caller's transaction, which ends with `starting.flush_and_spend`.
+    """Moves the items in the caller's transaction, which ends with `flush_and_spend`.
 
     Starts come last, so that they can use the freed permits, and so that no task changes its state twice.
     """
@@ -88,7 +83,6 @@ def _with_successor(ledger: Ledger, batch: StartBatch, item: FinishItem, finishe
 
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
-    """Extends leases and stores the latest progress. An attempt that is no longer running is answered LOST."""
     if not items:
         return []
 
@@ -113,7 +107,7 @@ def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
             return _move_once(items, wait=wait)
-        except starting.BudgetConflict, KeyLimit:  # the rate of a queue or application, or that of a fairness key
+        except starting.BudgetConflict, KeyLimit:
             continue
     # Every race was lost. Tasks with a rate limit are answered LIMITED, so that the others can start.
     return _move_once(items, wait=wait, refuse_rate_limited=True)

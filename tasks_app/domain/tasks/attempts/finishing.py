@@ -1,7 +1,4 @@
-"""Ends an attempt, when its worker reports an outcome or its lease expires.
-
-`rules/endings.py` decides what becomes of the task. This module gathers the facts for that decision, and records it.
-"""
+"""Ends an attempt, when its worker reports an outcome or its lease expires. `ending_of` decides the task's fate."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -59,7 +56,6 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
 def _finish_running(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
 ) -> Result:
-    """Ends a running attempt as its worker reports, and moves its task on. An invalid report leaves it running."""
     tx, attempt_id = ledger.tx, item.ref.attempt_id
     ending = _decide_ending(tx, row, item, declarations)
     message = _validation_error(tx, item, ending)
@@ -74,7 +70,7 @@ def _finish_running(
 
 
 def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
-    """Ends the attempt of a locked RUNNING task whose lease has expired. A batch can share its `declarations`."""
+    """Ends the attempt of a locked RUNNING task whose lease has expired."""
     tx = ledger.tx
     assert row.attempt_id is not None
     declarations = declarations or Declarations(tx, [row])
@@ -110,10 +106,9 @@ def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarati
 def _decide_ending(
     tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
 ) -> Ending:
-    """Returns how the attempt ends. An expired lease has no `item`. `stopped_at` is when a shutdown ended it.
+    """Returns how the attempt ends, and may open an inquiry. An expired lease has no `item`.
 
-    If the attempt's effect is in doubt, the ending depends on what its worker declared, and an inquiry may be opened.
-    Reading the declaration takes a query, so a first decision is made without it.
+    Reading the worker's declaration takes a query, so a first decision is made without it.
     """
     assert row.attempt_id is not None
     report = Report.LEASE_ENDED if item is None else item.outcome
@@ -148,7 +143,7 @@ def _decide_ending(
 
 
 def _may_have_waited(row: TaskRow) -> bool:
-    """Whether an earlier attempt may have ended in a wait. If all of them were lost, no query need count the waits."""
+    """Whether an earlier attempt may have ended in a wait. Counting the waits takes a query."""
     earlier_attempts = row.attempts - 1
     return earlier_attempts > row.losses
 
@@ -183,10 +178,7 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
 
 
 def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
-    """Keeps the other tasks of the queue or fairness key from starting during the snooze, if it asks for that.
-
-    The others may meet the same rate limit of an API, so the hold applies even if this task is canceled or has expired.
-    """
+    """Adds the snooze's hold, even if this task is canceled or has expired: others may meet the same rate limit."""
     until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
     if snooze.hold is Hold.QUEUE:
         ledger.holds.add(row.queue_id, None, until)
@@ -252,7 +244,6 @@ def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
 
 
 def _read_retry_priority(ledger: Ledger, queue_id: str) -> str | None:
-    """Returns the queue's `retry_priority`, which is read once per batch. Only a STRICT namespace allows LOWER."""
     if queue_id not in ledger.retry_priorities:
         sql = "SELECT queue_id, retry_priority FROM orbit_queue WHERE queue_id = %s"
         ledger.retry_priorities.update(ledger.tx.rows(sql, [queue_id]))

@@ -15,18 +15,15 @@ PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt who
 
 
 def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
-    """Returns the percentage and message of the last attempt that reported progress. The caller checks the scope."""
+    """Returns the latest percentage and message. The caller checks the scope."""
     reported = Attempt.objects.filter(task_id=task_id, progress_percent__isnull=False)
     return reported.order_by("-number").values_list("progress_percent", "progress_message").first()
 
 
 def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -> tuple[list[Attempt], int | None]:
-    """Returns up to `limit` attempts, oldest first, and the number to continue after (None at the end).
-
-    Raises NotFound, PermissionDenied.
-    """
+    """Returns attempts, and the number to continue after (None at the end). Raises NotFound, PermissionDenied."""
     require_own(principal, task_id)
-    # Only the lengths are read at first, so that large reports that do not fit into the page are never loaded.
+    # Large reports that do not fit into the page are never loaded.
     later = Attempt.objects.filter(task_id=task_id, number__gt=after or 0).order_by("number")
     reports_length = Coalesce(Length("error"), 0) + Coalesce(Length("late_report"), 0)
     lengths = list(later.values_list("number", reports_length)[: limit + 1])
@@ -43,7 +40,7 @@ def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -
 
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
-    """Maps the ids of started attempts within the scope to task ids, for a worker that has opened a new session."""
+    """Maps the ids of started attempts within the scope to task ids."""
     started = with_ids(Attempt, attempt_ids)
     rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
     return {

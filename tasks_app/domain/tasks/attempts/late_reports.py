@@ -1,7 +1,6 @@
-"""Answers a worker's report for an attempt that has already ended.
+"""Answers a late report: either a repeated one, or one whose lease had expired.
 
-Either the worker repeats a report whose answer it did not receive, or its lease expired before it reported. A report of
-the second kind does not end the task here, but the first one is stored, so that operators can see what happened.
+The latter does not end the task here, but the first is stored, so that operators can see what happened.
 """
 
 import json
@@ -30,7 +29,6 @@ class LateReports:
         self._attempts: dict[tuple[str, str], _StoredAttempt] | None = None
 
     def answer(self, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
-        """Returns ALREADY if this same report has ended the attempt. Otherwise records the report, and returns LOST."""
         ledger, ref = self._ledger, item.ref
         if self._attempts is None:  # After an outage every report is late, so one query serves the whole batch.
             self._attempts = self._read_attempts()
@@ -41,9 +39,9 @@ class LateReports:
             return Result(ref.attempt_id, Answer.LOST)
         if attempt.report_digest is not None and bytes(attempt.report_digest) == digest:
             return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
-        # If the task is UNKNOWN, its inquiry is put off: the attempt was active just now, so it is too early to ask.
+        # The attempt was active just now, so it is too early for an inquiry.
         inquiry_rows.restart_wait(ledger.tx, row, ref)
-        if item.outcome is Report.LEASE_ENDED:  # This report has no outcome, so only the attempt's end is recorded.
+        if item.outcome is Report.LEASE_ENDED:
             ledger.also(*late_attempts.ended_statement(ref.attempt_id))
         else:
             self._store(item, row)

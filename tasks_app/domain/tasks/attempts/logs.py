@@ -1,8 +1,4 @@
-"""Stores what handlers log while they run, and reads it.
-
-Each attempt has one row with its newest lines. The caller has checked that the worker owns the attempt. Lines may be
-late or lost when a worker or a server dies; no task depends on them.
-"""
+"""Stores and reads what handlers log. Each attempt has one row with its newest lines, which a crash may lose."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,12 +12,12 @@ from tasks_app.domain.tasks.records.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LOG_BYTES_MAX
 
-ATTEMPTS_MAX: Final = 20  # whose logs are returned for one task
+ATTEMPTS_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
 class Lines:
-    """Log lines of an attempt, each ending in a line break, and the number of older lines that were dropped."""
+    """Whole lines, and the number of older ones that were dropped."""
 
     attempt_id: str
     text: str
@@ -50,7 +46,6 @@ def _append(tx: Tx, more: Lines) -> None:
 
 
 def joined(before: Lines, more: Lines) -> Lines:
-    """Joins the lines, keeping the newest that fit into `LOG_BYTES_MAX`."""
     if more.dropped:  # Lines are missing between the two. Discarding the older ones avoids a gap in the middle.
         before = Lines(before.attempt_id, "", before.dropped + before.text.count("\n"))
     whole = (before.text + more.text).encode()
@@ -75,7 +70,7 @@ class AttemptLog:
 
 
 def of_task(principal: Principal, task_id: str) -> list[AttemptLog]:
-    """Returns the logs of the newest `ATTEMPTS_MAX` attempts, oldest first. Raises NotFound, PermissionDenied."""
+    """Returns the logs of the newest attempts, oldest first. Raises NotFound, PermissionDenied."""
     require_own(principal, task_id)
     with reading() as tx:
         rows = tx.rows(

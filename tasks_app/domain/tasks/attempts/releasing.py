@@ -34,7 +34,6 @@ def _may_have_started_in_claim(row: TaskRow, ref: AttemptRef) -> bool:
 
 
 def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
-    """Deletes an attempt that no worker ran. The task is requeued, or canceled if that was requested."""
     ledger.also("DELETE FROM orbit_attempt WHERE attempt_id = %s", [attempt_id])
     data = {"attempt": row.attempts, "reason": "NOT_DELIVERED"}
     changes = {"attempts": row.attempts - 1}
@@ -46,12 +45,11 @@ def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
 
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
-    """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its position."""
-    # Every claim raises the fencing token by one, from 0 or from the time of a recovery. Claims that ended in an
-    # attempt or a yield had a good reason, and do not count.
+    """Returns the changes that delay a task that is claimed and released repeatedly."""
+    # Every claim raises the fencing token by one, from 0 or from the time of a recovery.
     unstarted_claims = row.fencing_token - (row.restored_at or 0) - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
-    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`, so adding that begins the delay at the first excess claim.
+    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`.
     delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
     if not delay_us:
         return {}

@@ -1,7 +1,6 @@
 """Extends the leases of running attempts and records their progress.
 
-A renewal after `granted_until` is refused. If the task must not end while its worker is still stopping it
-(`TaskRow.keeps_place`), even a refused renewal extends `lease_until`.
+If a task must not end while its worker is still stopping it (`keeps_place`), even a refused renewal extends its lease.
 """
 
 from collections import Counter
@@ -24,7 +23,6 @@ from tasks_app.states import EventType, TaskState
 
 
 def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) -> list[Result]:
-    """Renews each attempt that still owns its task. A task gets at most one PROGRESS event per call."""
     tx = ledger.tx
     results: list[Result] = []
     renewed: set[str] = set()
@@ -70,10 +68,8 @@ def lease_end(row: TaskRow, now_us: int) -> int:
 
 
 def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str]) -> set[str]:
-    """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
     if not task_ids:
         return set()
-    # IDs begin with their time, so comparing IDs compares times.
     index = tx.dialect.force_index("event_of_task")
     recent_events = tx.rows(
         f"SELECT task_id, event_id FROM orbit_event{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"

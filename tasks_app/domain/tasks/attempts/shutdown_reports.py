@@ -1,7 +1,6 @@
 """Holds back the report that a worker's shutdown has ended an attempt, until one more lease has passed.
 
-The attempt's code has stopped, but a statement or a request that it had sent may still be running elsewhere. So the
-task stays RUNNING, with its keys, as it does after a crash. `finishing.expire_lease` then applies the stored report.
+A statement or request that the attempt had sent may still be running elsewhere, so the task keeps its keys.
 """
 
 import json
@@ -27,7 +26,6 @@ def is_shutdown_report(item: FinishItem) -> bool:
 
 
 def store(ledger: Ledger, row: TaskRow, item: FinishItem, digest: bytes) -> None:
-    """Stores the report with its running attempt, and gives the task a last lease."""
     now_us = ledger.tx.now_us
     ledger.note_attempt(item.ref.attempt_id, stopped_at=now_us, report_digest=digest, error=item.error_json())
     ledger.note(row, changes={"lease_until": max(lease_end(row, now_us), row.lease_until or 0)})

@@ -38,17 +38,17 @@ class BudgetConflict(Exception):
 
 @dataclass(slots=True)
 class _StartLimits:
-    """The limits of a fairness key, a queue or an application, as the starts of one transaction use them up."""
+    """The limits of a fairness key, a queue or an application, as one transaction uses them up."""
 
     over_limit: int  # If positive, the number of reserved and running tasks beyond a lowered `max_running`.
     budget: int | None  # starts left; None without a start rate
     paused: bool
-    spent: int = 0  # the starts that this transaction has admitted
+    spent: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """The limits and credentials that a transaction has read. A claim in the same transaction reuses them."""
+    """The limits and credentials that a transaction has read, for its claim to reuse."""
 
     queues: Mapping[str, QueueLimits] = field(default_factory=dict)
     consumers: Mapping[str, Principal | None] = field(default_factory=dict)  # by credential; None if it may not consume
@@ -56,11 +56,9 @@ class Grants:
 
 @dataclass(frozen=True, slots=True)
 class StartBatch:
-    """The locked tasks of one transaction, with the credentials and limits that decide whether they may start."""
-
     tasks: LockedTasks
     grants: Grants
-    claim_rows: Sequence[Sequence[tuple[Any, ...]]]  # what was read for the transaction's claim
+    claim_rows: Sequence[Sequence[tuple[Any, ...]]]
     queues: Mapping[str, _StartLimits]
     applications: Mapping[str, _StartLimits]
     keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
@@ -74,13 +72,12 @@ class StartBatch:
         return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
 
     def treat_budgets_as_spent(self) -> None:
-        """Treats every start budget as used up, so that only tasks without a rate limit start."""
         for limits in (*self.queues.values(), *self.applications.values(), *self.keys.values()):
             if limits.budget is not None:
                 limits.budget = 0
 
     def free_finished_slots(self, ledger: Ledger) -> None:
-        """Updates the limits for the attempts that this transaction has ended. Call it once, before any start."""
+        """Counts the attempts that this transaction has ended. Call it once, before any start."""
         for owner_id, limits in (*self.queues.items(), *self.applications.items()):
             limits.over_limit += ledger.running_change(owner_id)
         for (queue_id, key), limits in self.keys.items():
@@ -95,9 +92,9 @@ def lock_and_authorize(
     also_lock: Collection[str] = (),
     claim_queries: Sequence[Query] = (),
 ) -> StartBatch:
-    """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
+    """Locks the tasks, and reads limits and credentials in the same round trip.
 
-    `claim_queries` are the query for a claim's limits, and then its reads of the index, whose rows become `claim_rows`.
+    `claim_queries` are the query for a claim's limits, and then its reads of the index.
     """
     if not items:
         return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
@@ -105,8 +102,8 @@ def lock_and_authorize(
     credential_ids = sorted({item.starter.credential_id for item in items})
     queries = [queue_limits.of_tasks_query(tx, task_ids)]
     queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
-    claim_index_reads = claim_queries[1:]  # The claim's query for limits is left out: limits are read for the starts.
-    # The rows of the limits include the database's time, from which `by_queue` sets the transaction's clock.
+    claim_index_reads = claim_queries[1:]  # Limits are read for the starts anyway.
+    # `by_queue` sets the transaction's clock from the rows of the limits.
     tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_index_reads])
     limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
@@ -158,7 +155,6 @@ def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _Sta
 
 
 def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
-    """Returns the principal in the rows of `principal_query`, if its credential is valid and may consume."""
     try:
         principal = principal_of(tx, rows)
     except Unauthenticated:
@@ -167,9 +163,8 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 
 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
-    """Starts the attempts that may start. A STARTED result includes the steps that earlier attempts recorded.
-
-    All results for one session travel in one WebSocket frame. A task whose steps no longer fit is answered LIMITED.
+    """Starts the attempts that may start. A session's results travel in one frame, so a task whose recorded steps no
+    longer fit is answered LIMITED.
     """
     tx = ledger.tx
     with_steps = _tasks_with_steps(batch.tasks, items)
@@ -187,11 +182,7 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Starts a finish's successor, or returns None if the start must be requested separately.
-
-    The start must not delay the finishes. So it is left out if the task is locked, recorded steps must be read for it,
-    or it has a budget, whose update can fail.
-    """
+    """Starts a finish's successor, or returns None if that could delay or fail the finishes."""
     if _needs_separate_start(batch, item):
         return None
     return _start_one(ledger, batch, item, steps_fit=True)
@@ -205,7 +196,6 @@ def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
 
 
 def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:
-    """Maps each task that has recorded steps to the session that starts it."""
     sessions: dict[str, str] = {}
     for item in items:
         row = tasks.rows.get(item.ref.task_id)
@@ -215,7 +205,6 @@ def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[st
 
 
 def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
-    """Starts one attempt, or says why not. A task that is still reserved but may not start is requeued or expires."""
     ref = item.ref
     row = batch.tasks.rows.get(ref.task_id)
     if row is None or row.namespace_id != ref.namespace_id or row.fencing_token != ref.fencing_token:
@@ -252,7 +241,7 @@ def _spend_start_of_fairness_key(ledger: Ledger, batch: StartBatch, row: TaskRow
 
 
 def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
-    """Counts the start of a reserved task against the budgets and returns STARTED, or returns why it cannot."""
+    """Counts a start against the budgets and returns STARTED, or returns why the task cannot start."""
     tx = ledger.tx
     if not row.has_lease(tx.now_us):
         return Answer.LEASE_LOST
@@ -271,7 +260,7 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
     all_limits = batch.limits_of(row)
     for limits in all_limits:
         if limits.over_limit > 0:
-            limits.over_limit -= 1  # The refused task gives up its reservation, so one task fewer is over the limit.
+            limits.over_limit -= 1  # The refused task gives up its reservation.
             return Answer.LIMITED
     is_paused_or_out_of_starts = any(limits.paused or limits.spent == limits.budget for limits in all_limits)
     if is_paused_or_out_of_starts or not steps_fit:
@@ -282,7 +271,7 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
 
 
 def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
-    """Moves a locked task to RUNNING, with further column `changes`, and returns the end of its lease."""
+    """Moves a locked task to RUNNING, and returns the end of its lease."""
     now_us, number = ledger.tx.now_us, row.attempts + 1
     row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
     lease_until = lease_end(row, now_us)
@@ -306,18 +295,14 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
 
 def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
-    """Flushes the ledger, and subtracts the starts from their budgets.
-
-    Raises `BudgetConflict` if another transaction has used up the budget of a queue or an application, and `KeyLimit`
-    if one has paused a fairness key or used up that key's limits.
-    """
+    """Flushes the ledger, and spends the budgets. Raises BudgetConflict or KeyLimit after a lost race."""
     tx = ledger.tx
     queues_to_spend_from = {
         queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent
     }
     if queues_to_spend_from and ledger.changed_queues:
-        # Queues must be locked before applications. The last flush locks applications, and `_spend` then updates
-        # queues. So all those queues are locked here, between the writes of the tasks and that last flush.
+        # Queues must be locked before applications, but the last flush locks applications before `_spend` updates
+        # queues.
         ledger.flush(is_last=False)
         queue_ids = sorted(queues_to_spend_from | ledger.changed_queues)
         queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"

@@ -1,7 +1,6 @@
 """Chooses the error that a task stores when an attempt ends: the worker's, or Orbit's own.
 
-For example, an attempt is stopped at its timeout, and its worker reports the exception that this raised. If the task is
-retried, it stores that exception. If it fails, it stores ATTEMPT_TIMEOUT, with the exception as the cause.
+For example, a task that times out stores the worker's exception if it is retried, and ATTEMPT_TIMEOUT if it fails.
 """
 
 from typing import NamedTuple
@@ -37,7 +36,7 @@ def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> Sto
     own_code = ending.error_code
     is_lost = ending.attempt_state is AttemptState.LOST
     if not own_code:
-        # An expired lease has no report. A loss that a worker reports must look the same, so its error is left out.
+        # A loss that a worker reports must look like an expired lease, which has no report.
         return _NO_ERROR if is_lost else reported
     own_takes_precedence = is_lost or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
     if reported.json is not None and not own_takes_precedence:

@@ -1,4 +1,4 @@
-"""Chooses the next tasks for a worker and reserves them. Start with `claims.py`.
+"""Chooses the next tasks for a worker, and reserves or starts them. Start with `claim`.
 
 The claim index has a range for each queue, lane and handler, which a `Seek` names. The first tasks of those ranges are
 a claim's *candidates*. They are read without locks, so a claim *passes* those that another transaction has locked or
@@ -6,9 +6,10 @@ taken, and reads *spares* to replace them. A task is *tried* once the claim has 
 
 READY tasks are claimable in the lanes OPEN (no resource key) and KEYED (the key has a free permit). A task is *urgent*
 if it has a priority above 0 in a STRICT namespace. A `Gate` has the limits of a queue, application or fairness key.
-Starts are *scarce* if a start rate applies or few permits are left. The `Claimant` is the worker session that claims.
+Starts are *scarce* if a start rate applies or few permits are left. An *unsafe start* is that of a task which is not
+safe to repeat. Its offer is *withheld* until the worker has a free slot.
 
-The `key_` modules serve queues with fairness keys. A *backlog* is the row for a key's READY tasks of one `Group` (lane,
-handler and tier). A key is *closed* while a pause, a hold or a limit keeps its tasks waiting, and *slow* if its latest
-task on the worker ran long. These modules' functions are generators of queries (`shared_reads.py`).
+In a queue with fairness keys, a *backlog* is the row for a key's READY tasks of one `Group` (lane, handler and tier). A
+key is *closed* while a pause, a hold or a limit keeps its tasks waiting, and *slow* if its latest task on the worker
+ran long.
 """

@@ -28,14 +28,13 @@ _CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)
 class FirstRead(NamedTuple):
     """A claim's first query of the index. It needs no limits, so it shares the round trip that reads them.
 
-    With a few seeks, it selects their first tasks. With many, most are probably empty, so it selects those that have
-    tasks. There is no query if there is nothing to read, or if bookmarks already show many seeks with tasks.
+    With a few seeks, it selects their first tasks. With many, it selects the seeks that have tasks.
     """
 
     spares: int
     seeks: list[Seek] | None  # None if the query selects them
     queries: list[Query]  # at most one
-    # `dispatch.py` sends the query along with its own, and stores the rows here. None means that it is not sent yet.
+    # None until the query is sent.
     results: Sequence[Sequence[tuple[Any, ...]]] | None = None
 
     @property
@@ -58,14 +57,11 @@ def plan_first_read(tx: Tx, request: ClaimRequest) -> FirstRead:
 def read_with_capacity(
     ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None = None
 ) -> tuple[Capacity, list[Seek], list[Candidate]]:
-    """Returns how many tasks a claim may take, the seeks that may have work for it, and its first candidates.
-
-    `grants` has the limits that the transaction has already read. The claim may use permits that `ledger` has freed.
-    """
+    """Returns how many tasks a claim may take, the seeks that may have work, and the first candidates."""
     first = first or plan_first_read(ledger.tx, request)
     limits, rows = _limits_and_first_rows(ledger.tx, request, grants, first)
     capacity = claim_capacity.from_gates(ledger, request, limits)
-    capacity.contention.spares = first.spares  # The claim raises this number if it meets many locked tasks.
+    capacity.contention.spares = first.spares
 
     served_handlers = set(request.claimant.handler_refs) - capacity.paused_handlers
     all_seeks: Iterable[Seek] = map(Seek._make, rows) if first.seeks is None else first.seeks
@@ -115,7 +111,7 @@ def _candidates_from_rows(
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the first candidates of each queue that has capacity, in order. The `tried` tasks are left out."""
+    """Returns the first untried candidates of each open queue, in order."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
     candidates = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)
@@ -140,7 +136,7 @@ def _read_queues_with_fairness_keys(
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged."""
+    """Like `read`, but may return more tasks than the claim has room for."""
     wider = deepcopy(capacity)
     wider.remaining = _READ_AHEAD_TASKS
     if capacity.urgent_left > 0:
@@ -149,11 +145,7 @@ def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried:
 
 
 def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
-    """Keeps as many tasks of each queue as one seek reads. `found` must be in claim order.
-
-    Beyond that number, an unread task may belong earlier. For example, seeks A and B each read two tasks, and the
-    merged order is A1, A2, B1, B2. The unread A3 may belong before B1, so only A1 and A2 are kept.
-    """
+    """Keeps as many tasks of each queue as one seek reads, because beyond that an unread task may belong earlier."""
     first_candidates: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
     for candidate in found:
@@ -166,18 +158,15 @@ def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list
 
 
 def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
-    """Returns what `request` could claim now, in claim order, and how many more tasks each queue allows."""
+    """Returns what `request` could claim now, and how many more tasks each queue allows."""
     first = plan_first_read(tx, request)._replace(spares=0)
     capacity, _, candidates = read_with_capacity(Ledger(tx), request, Grants(), first)
     return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether any of the queues may have a ready task.
-
-    Limits and pauses are ignored. If one of them holds a task back, the claim must still run, to give that reason.
-    """
-    # Bookmarks exist only while the index has many dead rows. They answer without passing those rows.
+    """Whether a queue may have a ready task. Limits are ignored, because the claim must run to give that reason."""
+    # Bookmarks answer without passing the index's dead rows.
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
         return any(map(bookmarks.may_have_tasks, queue_ids))
@@ -191,7 +180,7 @@ def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
-    """Returns the queues that are neither paused nor full and may have a task that some worker could claim."""
+    """Returns the queues that are neither paused nor full, and may have a claimable task."""
     bookmarks = index_bookmarks.current()
     ids_to_check = sorted(queue_ids)
     if bookmarks is not None:

@@ -1,7 +1,6 @@
 """Works out how many tasks a claim may take, from the limits of its queues and their application.
 
-The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
-or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
+The limits are read without locks. If they are out of date, the transaction's guarded updates raise `RunningLimit`.
 """
 
 from collections.abc import Mapping
@@ -24,16 +23,13 @@ _SPARE_PERMITS = 32
 
 @dataclass(slots=True)
 class Limits:
-    """The limits that apply to a claim.
+    """The limits of the application, or of any of the claim's queues."""
 
-    If starts are scarce, a prefetched task may keep another worker from running one, so its offer is `is_limited`.
-    """
-
-    has_start_rate: bool = False  # on the application or on any of the queues
-    has_max_running: bool = False  # on the application or on any of the queues
+    has_start_rate: bool = False
+    has_max_running: bool = False
     is_scarce: bool = False
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key)
-    has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
+    has_blocked_keys: bool = False
 
     @property
     def has_fairness_limits(self) -> bool:
@@ -49,25 +45,19 @@ class Limits:
 
 @dataclass(slots=True)
 class Contention:
-    """What a claim knows about concurrent claims, which read the same first tasks and may lock them first."""
-
     spares: int = 0
     passed: set[str] = field(default_factory=set)  # Reads may still show these tasks.
 
 
 @dataclass(slots=True)
 class Fairness:
-    """Which queues have fairness keys, and whether the worker may prefetch another task of a key.
+    """Keeps a slow key from filling the reserve: once it occupies a slot, it gets another task only for a free slot."""
 
-    In the worker's reserve, a slow key's tasks would delay those of other keys. So once such a key occupies a slot, it
-    gets a further task only if another slot is free.
-    """
-
-    queues: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
-    free_slots: int = 0  # how many more tasks the worker can run at once
+    queues: set[str] = field(default_factory=set)  # those that have tasks with fairness keys
+    free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that occupy a slot
-    needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
+    needs_free_slot: bool = False
     before_slow_key: int = 0  # with `needs_free_slot`, how many tasks precede that one and may be taken
 
     def lacks_free_slot(self, task: TaskRow) -> bool:
@@ -82,18 +72,18 @@ class Fairness:
 
 @dataclass(slots=True)
 class Capacity:
-    """How many more tasks a claim may take. A queue is "open" while it has capacity."""
+    """How many more tasks a claim may take. A queue is *open* while it has capacity."""
 
     remaining: int = 0
     urgent_left: int = 0
-    by_queue: dict[str, int] = field(default_factory=dict)  # how many more each queue allows
-    weights: dict[str, int] = field(default_factory=dict)  # by queue, for dividing the claim among the queues
-    has_tiers: bool = False  # the namespace is STRICT, so each priority is a tier of its own
+    by_queue: dict[str, int] = field(default_factory=dict)
+    weights: dict[str, int] = field(default_factory=dict)
+    has_tiers: bool = False  # the namespace is STRICT
     paused_handlers: frozenset[int] = frozenset()
 
     reason: EmptyReason | None = None  # why the first closed queue is closed
     retry_at: int | None = None  # when a start rate or a hold allows the next start
-    may_have_more: bool = False  # the claim stopped before it had seen all tasks that it might take
+    may_have_more: bool = False
 
     limits: Limits = field(default_factory=Limits)
     contention: Contention = field(default_factory=Contention)
@@ -165,7 +155,6 @@ def _after_changes(ledger: Ledger, limits: QueueLimits) -> QueueLimits:
 def _add_queue(
     tx: Tx, capacity: Capacity, row: QueueLimits, *, wanted: int, starts: Starts | None
 ) -> EmptyReason | None:
-    """Adds an open queue to `capacity`, or returns why the queue is closed."""
     queue = row.queue
     if row.paused:
         return EmptyReason.QUEUE_PAUSED

@@ -1,9 +1,7 @@
 """Claims tasks: gives the next ones in a queue to a connected worker.
 
-In one *round*, a claim reads candidates, lets a policy order them, and locks and assigns the first free ones. Another
-follows if a task turns out to be expired or blocked, or if others have locked more tasks than were read.
-
-An offered task is RESERVED, or already RUNNING if the worker will run it without asking.
+In one *round*, a claim reads candidates, orders them, and locks and assigns the first free ones. Another follows if a
+task turns out to be expired or blocked, or if others have locked more tasks than were read.
 """
 
 import time
@@ -37,14 +35,12 @@ __all__ = [
 ]
 
 _ROUNDS_MAX = 64  # per transaction
-# A reservation's time runs from the start of its claim, so a slow claim leaves the worker less time to start the task.
-# A claim therefore begins no further round once it has used this share of that time.
+# A reservation's time runs from the start of its claim, so no further round begins after this share of it.
 _RESERVATION_SHARE_MAX = 0.1
-_TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a concurrency limit
+_TRANSACTIONS_MAX = 4  # if it keeps losing the race for the last permit
 
 
 def claim(request: ClaimRequest, *, within_seconds: float = TRANSACTION_SECONDS_MAX) -> ClaimOutcome:
-    """Claims up to `request.limit` tasks in a new transaction, or says why it found none."""
     with telemetry.CLAIM_SECONDS.time():
         outcome = _claim_with_retries(request, within_seconds)
     committed(outcome)
@@ -63,13 +59,12 @@ def _claim_in(
 ) -> ClaimOutcome:
     ends_at = time.monotonic() + _RESERVATION_SHARE_MAX * settings.ORBIT.reservation_ms / 1000
     capacity, seeks, candidates = claim_candidates.read_with_capacity(ledger, request, grants, first)
-    if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
+    if capacity.remaining < 1:
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
     selection.limit_to_share(candidates)
-    for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
-        # Once the time is up, a claim stops if it has an offer. Without one, it gets two rounds, however slow.
+    for round_number in range(_ROUNDS_MAX):
         may_stop_early = bool(selection.offers) or round_number > 1
         if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True
@@ -86,7 +81,7 @@ def _claim_in(
 
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
-    # A speculative claim expects no work, so a plain read checks for some before a transaction begins.
+    # A speculative claim expects no work, so a plain read may save the transaction.
     if request.is_empty or (request.is_speculative and not claim_candidates.has_ready_tasks(request.queue_ids)):
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 
@@ -101,26 +96,23 @@ def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOu
         try:
             return run_verified_transaction(run, on_unknown_commit=confirm_offers, within_seconds=within_seconds)
         except RunningLimit:
-            continue  # Another server reached a concurrency or rate limit between our read and the flush.
+            continue  # Another server has reached the limit since it was read.
     return ClaimOutcome(offers=(), reason=EmptyReason.QUEUE_LIMIT)
 
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
-    """Checks the start rates again, as the last step of a claim before its commit. Raises RunningLimit."""
+    """Checks the start rates again, just before the commit. Raises RunningLimit."""
     start_budgets.confirm(tx, outcome)
     crash_points.point("claim.before_commit")
 
 
 def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
-    """After a claim's COMMIT got no reply, returns only the offers that the database has.
-
-    If this lookup fails too, the tasks are recovered when their leases expire.
-    """
+    """Returns the offers that the database has, after a claim's COMMIT got no reply."""
     # The locking read waits for the lost transaction to end.
     tasks = with_ids(Task, [offer.task.task_id for offer in unconfirmed.offers]).order_by("pk").select_for_update()
     present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
     offers = tuple(offer for offer in unconfirmed.offers if offer.task.attempt_id in present)
-    # The lost claim's view of the queues is out of date, so the scheduler should claim again.
+    # The lost claim's view of the queues is out of date.
     return ClaimOutcome(offers, reason=None if offers else EmptyReason.NO_WORK, may_have_more=True)
 
 

@@ -1,8 +1,7 @@
 """Keeps a task that kills its worker from making the tasks that ran beside it fail too.
 
-When a worker dies, each of its running tasks counts a loss, and nobody knows which of them was the cause. So every task
-with `losses` above 0 is a suspect. Two suspects never share a worker's session if another loss would fail either of
-them. Other tasks are not restricted, so the worker stays busy.
+Nobody knows which task caused a worker's death, so every task with `losses` is a suspect. Two suspects never share a
+session if another loss would fail either of them.
 """
 
 import random
@@ -24,16 +23,14 @@ _DELAY_US_MIN, _DELAY_US_MAX = US_PER_SECOND, 30 * US_PER_SECOND
 
 
 class CrashIsolation:
-    """Decides, for one claim, which tasks may join a session. It makes no query until it meets a task with losses."""
-
     def __init__(self, ledger: Ledger, claimant: Claimant) -> None:
         self._ledger = ledger
         self._claimant = claimant
-        self._refused: set[str] = set()  # the tasks in which `refuse_leading` has found a conflict
+        self._refused: set[str] = set()
         self.postponed_any = False
 
     def admit(self, task: TaskRow) -> bool:
-        """Returns whether the session may take this locked task. If not, hides the task from claims for a while."""
+        """Returns whether the session may take this locked task, and otherwise postpones it."""
         if task.task_id not in self._refused and not self._conflicts(task):
             return True
         self.postpone(task)
@@ -41,15 +38,15 @@ class CrashIsolation:
 
     def postpone(self, task: TaskRow) -> None:
         now_us = self._ledger.tx.now_us
-        # The delay grows with the time waited, so that claims meet the task less often if the conflict lasts long.
+        # The delay grows, so that claims meet the task less often in a long conflict.
         delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
         self._ledger.postpone(task, until=now_us + random.randint(1, delay_us))  # noqa: S311 - jitter
         self.postponed_any = True
 
     def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Returns the candidates before the first one that the session may take. `admit` will refuse them all.
+        """Returns the candidates before the first that the session may take. `admit` will refuse them all.
 
-        Claims skip locked tasks, and this claim may not take all its candidates. So this method reads without locks.
+        It takes no locks, because other claims would skip tasks that this one may not take.
         """
         if not candidates:
             return []
@@ -74,7 +71,7 @@ class CrashIsolation:
 
     @cached_property
     def _session_tasks_with_losses(self) -> list[TaskRow]:
-        """The session's tasks that have lost a worker. No lock is needed: a connection runs one claim at a time."""
+        """Reads them without a lock, because a connection runs one claim at a time."""
         tasks = held_by_session(self._ledger.tx, self._claimant.session_id, self._claimant.queue_ids)
         return [task for task in tasks if task.losses]
 

@@ -1,10 +1,10 @@
 """Keeps a claim from starting a task beside another one with its debounce key or unique key.
 
 A debounced task is a *follower* of the last task with its key that has started, and waits until that one has ended,
-retries included. A unique key names at most two tasks that may run, the newest and the borrower
-(`ordering/borrowed_keys.py`). Neither kind waits for an UNKNOWN task that only an operator can resolve.
+retries included. A unique key names at most two tasks that may run, the newest and the borrower. Neither kind waits for
+an UNKNOWN task that only an operator can resolve.
 
-A claim locks the task that it compares its own with, so that no operator or other claim restarts that task unseen.
+A claim locks the other task, so that no operator or other claim restarts it unseen.
 """
 
 from collections.abc import Collection, Sequence
@@ -20,7 +20,7 @@ from tasks_app.states import LEASED, WAITING, TaskState
 
 
 def must_wait(ledger: Ledger, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the locked tasks that must not start yet. Runs no statement unless one has such a key."""
+    """Returns the IDs of the locked tasks that must not start yet."""
     followers = [task for task in tasks if task.follows_id is not None and not task.attempts]
     unique = [task for task in tasks if task.unique_key is not None]
     users = borrowed_keys.users_of_keys([task.task_id for task in unique])
@@ -42,7 +42,7 @@ def must_wait(ledger: Ledger, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 class _Others:
-    """The tasks that a claim's own tasks may have to wait for. Those that are unfinished get locked."""
+    """The tasks that a claim's own may have to wait for."""
 
     def __init__(self, tx: Tx, task_ids: Collection[str]) -> None:
         self.unfinished: dict[str | None, TaskRow] = {}

@@ -1,9 +1,7 @@
-"""Remembers where the READY tasks of each queue, lane, handler and tier begin in the claim index.
+"""Remembers the `dispatch_at` at which the READY tasks of each queue, lane, handler and tier begin in the claim index.
 
-A bookmark is a value of `dispatch_at`. `databases/bookmarks.py` decides when bookmarks are needed.
-
-A task can become READY at any place, even before the bookmark. If a hint *announces* it, the next claim reads its place
-and moves the bookmark back. A periodic scan finds the others.
+A task can become READY before the bookmark. If a hint *announces* it, the next claim moves the bookmark back. A
+periodic scan finds the others.
 """
 
 import threading
@@ -39,7 +37,7 @@ def note_ready(queue_id: str, task_id: str) -> None:
 
 
 class IndexBookmarks:
-    """This process's bookmarks in the claim index. Any thread may use them."""
+    """Any thread may use them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -72,18 +70,14 @@ class IndexBookmarks:
             _include(self._starts, rows)
 
     def scan(self) -> None:
-        """Reads all bookmarks afresh.
-
-        If the scan finds a task before an old bookmark, claims have been missing it, so its queue's workers are woken.
-        """
+        """Reads all bookmarks afresh, and wakes the workers of queues in which claims have been missing a task."""
         with self._lock:
             self._placed = []
-            # These tasks were announced before the scan, which therefore sees them.
+            # The scan sees these tasks.
             announced_before_scan = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
         with reading() as tx:
             rows = tx.rows(_first_rows_sql(tx))
         with self._lock:
-            # The old bookmarks are updated only to learn which had to move back. New ones then replace them.
             queues_with_missed_tasks = _include(self._starts, rows)
             starts: _Starts = {}
             _include(starts, [*rows, *self._placed])
@@ -100,7 +94,7 @@ def _scanned(previous: IndexBookmarks | None) -> IndexBookmarks:
 
 
 def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
-    """Moves the bookmarks back to these rows where necessary. Returns the queues in which any was set or moved."""
+    """Moves the bookmarks back to these rows, and returns the queues in which any was set or moved."""
     moved = set()
     for queue_id, lane, handler_ref, tier, dispatch_at in rows:
         # No hint names a task that moves from HELD to KEYED, so the bookmark of KEYED must already cover HELD tasks.
@@ -113,11 +107,7 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
 
 
 def _first_rows_sql(tx: Tx) -> str:
-    """Selects the first row of each queue, lane, handler and tier, passing a dead row at most once.
-
-    From each row `f`, it jumps to the first with a higher lane, handler or tier. A queue is skipped if all its
-    unfinished tasks are running.
-    """
+    """Selects the first row of each queue, lane, handler and tier, passing a dead row at most once."""
     next_group = (
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         " WHERE queue_id = f.queue_id AND state = 'READY'{} ORDER BY lane, handler_ref, tier, dispatch_at LIMIT 1"

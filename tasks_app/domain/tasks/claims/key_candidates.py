@@ -1,9 +1,6 @@
-"""Finds a claim's candidates in a queue that has fairness keys (docs/internals/decisions/keys.md).
+"""Finds a claim's candidates in a queue that has fairness keys, without locks.
 
-It reads the keys whose turn is next and their first tasks, and lets `rules/key_choice.py` order those. A claim of n
-tasks serves at most n keys, so its cost depends neither on the number of keys nor on their tasks.
-
-Nothing here locks or changes a row. Keys whose rows are out of date are noted in the ledger, which corrects them.
+A claim of n tasks serves at most n keys, so its cost depends neither on the number of keys nor on their tasks.
 """
 
 from collections import Counter, defaultdict
@@ -30,17 +27,14 @@ _READS_MAX = 4  # per call, if the keys that it reads keep turning out to be clo
 
 class _KeysWithTasks(NamedTuple):
     first: FirstKeys
-    contenders: list[Contender]  # the keys that may take a slot; the tasks without a key count as one
+    contenders: list[Contender]  # The tasks without a key count as one.
     tasks: dict[Key, list[Candidate]]
 
 
 def candidates(
     ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
 ) -> Read[list[Candidate]]:
-    """Returns the queue's next untried tasks, numbered in the order in which they get slots.
-
-    It records in `capacity` which keys have limits, and when a start rate allows the next start.
-    """
+    """Returns the queue's next untried tasks in the order in which they get slots, and notes limits in `capacity`."""
     with_spares = _with_spares(capacity)
     first, contenders, tasks = yield from _read_keys_and_tasks(ledger, queue_id, seeks, capacity, with_spares, tried)
     capacity.may_have_more |= with_spares.may_have_more
@@ -60,10 +54,7 @@ def candidates(
 
 
 def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
-    """Returns how many of the chosen tasks the worker may take, and notes in `capacity` if a slow key cut them short.
-
-    `keys` has each task's key. The claim stops at the first that may not be prefetched, so that none overtakes it.
-    """
+    """Returns how many of the chosen tasks precede the first that may not be prefetched. None may overtake that one."""
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
     fairness.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
@@ -74,7 +65,7 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
-    # If only some slots may go to urgent tasks, urgent and normal tasks are locked separately, and each need spares.
+    # Urgent and normal tasks may be locked separately, and then each need spares.
     has_urgent_limit = 0 < capacity.urgent_left < capacity.remaining
     sets_of_spares = 2 if has_urgent_limit else 1
     spares = capacity.contention.spares
@@ -92,8 +83,7 @@ def _read_keys_and_tasks(
 ) -> Read[_KeysWithTasks]:
     """Reads the keys whose turn is next, and their first tasks.
 
-    The read of the keys has a row limit. If some of its rows turn out to be useless, a key that deserves a slot may
-    have been cut off, so the read is repeated.
+    If some rows are useless, the row limit may have cut off a key that deserves a slot, so the read is repeated.
     """
     tx = ledger.tx
     skipped: set[tuple[str, Group]] = set()
@@ -106,12 +96,11 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        # Only spares can need a second read of tasks. With a `per_tier` of 0, `_read_tasks` makes none.
+        # Only spares can need a second read of tasks.
         per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
 
-        # A row is stale if it is stored as open although its key is closed, or if it has no task.
         stale = [backlog for backlog in closed if backlog.opens_at == backlogs.OPEN] + empty
         for backlog in stale:
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True  # The flush will correct the key's rows.
@@ -130,14 +119,12 @@ def _read_keys_and_tasks(
 def _limits_may_hide_keys(
     usable: Sequence[Backlog], contenders: Mapping[str, Contender], wanted: int, extra_rows: int
 ) -> bool:
-    """Whether the read reached its row limit, but gave too few rows from which a task may be taken.
-
-    A key has a row for each of its tiers, but its limits may allow fewer tasks than that. Its other rows then take the
-    place of keys that could use the slots.
+    """Whether the read reached its row limit with too few useful rows. A key has a row for each tier, even if its
+    limits allow fewer tasks.
     """
     rows = Counter(backlog.key for backlog in usable)
     useful = sum(min(count, contenders[key].allowance or count) for key, count in rows.items())
-    row_limit = 2 * wanted + extra_rows  # as in the query of `key_index.py`
+    row_limit = 2 * wanted + extra_rows  # as in `_backlogs_query`
     return useful < wanted and len(usable) >= row_limit
 
 
@@ -178,9 +165,9 @@ def _tasks_to_read(
 def _read_tasks(
     tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]], tried: Collection[str], *, per_tier: int
 ) -> Read[tuple[dict[Key, list[Candidate]], list[Backlog]]]:
-    """Returns the first untried tasks of each key in order, and the backlogs that have none.
+    """Returns the first untried tasks of each key, and the backlogs that have none.
 
-    If a tier yields fewer than `per_tier` tasks because some keys ran out, a second read takes more from other keys.
+    If a tier yields fewer than `per_tier`, a second read takes more from the keys that have not run out.
     """
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
@@ -220,12 +207,10 @@ def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
 
 
 def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Counter[Key], now_us: int) -> None:
-    """Records when the keys whose start rates this claim uses up can start a task again."""
     for backlog in found:
         budget = backlog.gate.budget
         if budget is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
-                # If reserved tasks need all the starts that the rate allows at once, the next start depends on when
-                # they start, which no hint announces. So the claim is tried again after the interval between starts.
+                # If reserved tasks need all the starts, the next depends on when they start, which no hint announces.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)

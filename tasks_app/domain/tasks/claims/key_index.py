@@ -1,7 +1,6 @@
-"""Reads the fairness keys whose turn is next in a queue, without locks, in the order of `rules/key_choice.py`.
+"""Reads the fairness keys whose turn is next in a queue, without locks.
 
-The stored rows lack this transaction's changes, and those that this server has deferred (`fairness/deferred.py`). So
-`read_first_keys` applies both kinds to the rows that it reads.
+The stored rows lack this transaction's changes and those that this server has deferred, so both are applied to them.
 """
 
 import time
@@ -26,7 +25,7 @@ from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Contender, Key, Position, RoundRobin
 from tasks_app.states import Lane
 
-_DUE_KEYS_MAX = 64  # keys that one read reopens because their start rate allows a start again
+_DUE_KEYS_MAX = 64
 _CHECK_ROWS_SECONDS = 2.0
 
 _checks_rows_until: dict[str, float] = {}  # by queue, in monotonic seconds; a wrong entry costs only time
@@ -45,8 +44,6 @@ class Backlog(NamedTuple):
 
 
 class FirstKeys(NamedTuple):
-    """The keys that rank first in a queue, and the tasks without a key."""
-
     clock: int  # how far the round robin has come; a counter, not a time
     next_opens_at: int | None  # of the closed key that opens first; None if no key is closed
     backlogs: list[Backlog]
@@ -74,16 +71,12 @@ def read_first_keys(
     skipped: Collection[tuple[str, Group]],
     extra_rows: int,
 ) -> Read[FirstKeys]:
-    """Returns the keys that could get one of the claim's slots.
-
-    The `tried` tasks and `skipped` backlogs are left out. `extra_rows` makes each seek read that many more backlogs.
-    """
+    """Returns the keys that could get one of the claim's slots. Each seek reads `extra_rows` more backlogs."""
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
-    outdated = set(unwritten.keys)  # the keys whose stored rows lack deferred changes
-    # A key that was just served should move back, but its row still has the old rank. Such a row can push a deserving
-    # key beyond the query's limit, so the limit grows by one for each.
+    outdated = set(unwritten.keys)
+    # The row of a key that was just served still has its old rank, and can push a deserving key beyond the limit.
     just_served_keys = {key for key, change in changes.items() if change.claimed} | {
         turn.key for turn in unwritten.turns
     }
@@ -108,8 +101,8 @@ def read_first_keys(
         backlog_of[backlog.key, backlog.group] = backlog
 
     round_robin = _round_robin_of(backlog_of.values(), clock, keyless_turn)
-    round_robin.replay(unwritten.turns, tx.now_us)  # These turns are used up, but not written yet.
-    ledger.keys.note_read(queue_id, round_robin)  # The turns of the tasks that are claimed continue from here.
+    round_robin.replay(unwritten.turns, tx.now_us)
+    ledger.keys.note_read(queue_id, round_robin)
     positions = round_robin.positions
     for key_and_group, backlog in backlog_of.items():
         if backlog.key in outdated:
@@ -139,19 +132,18 @@ def _round_robin_of(found: Iterable[Backlog], clock: int, keyless_turn: int) -> 
 
 
 def _reopen_due_keys(ledger: Ledger, queue_id: str, found: Iterable[Backlog], capacity: Capacity) -> None:
-    """Makes the ledger reopen the *due* keys: those that are stored as closed until a time that has passed."""
+    """Makes the ledger reopen the keys that are stored as closed until a time that has passed."""
     now_us = ledger.tx.now_us
-    due = {backlog.key for backlog in found if backlogs.OPEN < backlog.opens_at <= now_us}  # `OPEN` is 0.
+    due = {backlog.key for backlog in found if backlogs.OPEN < backlog.opens_at <= now_us}
     for key in due:
         ledger.keys.of(queue_id, key)  # This marks the key as changed, so the flush recomputes its rows.
     capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
 
 
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
-    """Whether a read should check that each row has a task. That is slower, but faster than reading twice.
+    """Whether a read should check that each row has a task, which is slower, but faster than reading twice.
 
-    Servers that defer their changes leave the rows of emptied keys behind for a while, and in a short queue most rows
-    are empty. So after a claim has found one (`has_found_some`), reads make the check for `_CHECK_ROWS_SECONDS`.
+    Servers that defer their changes leave the rows of emptied keys behind for a while.
     """
     if not deferred.applies_to(queue_id):
         return False
@@ -229,10 +221,7 @@ def _backlogs_from(
     changes: Mapping[str, KeyChange],
     slots: Mapping[str, int],
 ) -> Read[list[Backlog]]:
-    """Returns the rows of `_backlogs_query` with their gates. Keys with limits take another round trip.
-
-    `slots` has the number of reserved and running tasks of the keys whose stored shares are out of date.
-    """
+    """Returns the rows with their gates. `slots` counts the tasks of the keys whose stored shares are out of date."""
     gates: dict[str, KeyGate] = {}
     limited: dict[str, KeyGate] = {}
     for row in rows:
@@ -256,11 +245,7 @@ def _backlogs_from(
 def _unwritten_backlogs(
     tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
 ) -> list[Backlog]:
-    """Returns the backlogs that this transaction has created, but not stored yet.
-
-    For example, a finish frees a resource key, and a task that waited for that key moves to the lane KEYED. The claim
-    in the same transaction must see the task, although its fairness key may have no row for that lane yet.
-    """
+    """Returns the backlogs that this transaction has created but not stored, as when a finish frees a resource key."""
     keyed_groups = [
         (key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED
     ]
@@ -275,7 +260,7 @@ def _unwritten_backlogs(
         model_by_key[key] = Backlog(
             None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change)
         )
-    # All backlogs of a key have the same turn and gate, so any known one serves as the model for a missing one.
+    # All backlogs of a key have the same turn and gate.
     return [model_by_key[key]._replace(backlog_ref=None, group=group) for key, group in missing]
 
 

@@ -21,7 +21,6 @@ class KeyTask(NamedTuple):
 
 
 def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
-    """Returns up to the wanted number of tasks from each backlog, in one round trip."""
     # The cheaper query reads one task, and joins the backlog's row, so that row must have been written.
     single: list[int] = []
     several: list[tuple[Backlog, int]] = []
@@ -46,7 +45,7 @@ def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]
 
 
 def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
-    """Selects one task of each backlog with a join, which is cheaper to plan than a UNION of one SELECT for each."""
+    """Selects one task of each backlog with a join, which is cheaper to plan than a UNION."""
     first_task = (
         f"SELECT f.task_id FROM orbit_task f{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE f.queue_id = b.queue_id AND f.state = 'READY' AND f.fairness_key = b.fairness_key AND f.lane = b.lane"

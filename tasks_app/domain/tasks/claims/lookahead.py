@@ -1,7 +1,6 @@
 """Lets concurrent claims pass each other, although they all read the same first tasks.
 
-A claim lines up spares behind the tasks that it has chosen, and locks the first free ones in that line. The number of
-spares follows the contention that this process has met, so a server that is alone reads none.
+The number of spares follows the contention that this process has met, so a server that is alone reads none.
 """
 
 from collections import Counter
@@ -29,7 +28,6 @@ def spares_for(request: ClaimRequest) -> int:
 
 
 def remember(request: ClaimRequest, passed: int) -> None:
-    """Records how many tasks a claim has passed. Without contention, the spares decay."""
     needed = min(SPARES_MAX, _SPARES_MIN + 2 * passed) if passed else 0
     decayed = spares_for(request) * 7 // 8
     spares = max(needed, decayed)
@@ -40,12 +38,11 @@ def remember(request: ClaimRequest, passed: int) -> None:
 
 
 def widened(passed: int) -> int:
-    """Returns the spares to read after a line was too short. They reach `SPARES_MAX` in at most three steps."""
+    """Returns the spares to read after a line was too short."""
     return min(SPARES_MAX, 4 * _SPARES_MIN + 8 * passed)
 
 
 def lines(chosen: Sequence[Candidate], candidates: Sequence[Candidate], capacity: Capacity, spares: int) -> list[Line]:
-    """Returns the chosen tasks with their spares. Urgent tasks have their own line if their slots are limited."""
     if capacity.urgent_left >= capacity.remaining:
         return [_line(chosen, candidates, spares)]
     separate_lines = []
@@ -58,11 +55,7 @@ def lines(chosen: Sequence[Candidate], candidates: Sequence[Candidate], capacity
 
 
 def _line(chosen: Sequence[Candidate], candidates: Sequence[Candidate], spares: int) -> Line:
-    """Returns the chosen tasks, followed by up to `spares` other candidates.
-
-    A queue's *share* is its number of chosen tasks in a tier. The spares keep those proportions: with shares of 2 and
-    1, each repetition has two spares of the first queue and one of the second. The queues without a share follow.
-    """
+    """Returns the chosen tasks, followed by spares that keep their proportions among the queues of each tier."""
     if not spares:
         return Line(list(chosen), len(chosen))
     shares = Counter((candidate.tier, candidate.queue_id) for candidate in chosen)

@@ -1,4 +1,4 @@
-"""Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/dispatch.md)."""
+"""Reads the first READY tasks from the claim index, without locks."""
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -11,7 +11,7 @@ from tasks_app.domain.tasks.claims import index_bookmarks
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest
 from tasks_app.states import Lane
 
-DIRECT_SEEKS_MAX = 4  # with more index seeks than this, a claim first finds out which of them have rows
+DIRECT_SEEKS_MAX = 4
 _ORDER = "tier, dispatch_at, available_at, task_id"
 
 
@@ -22,10 +22,7 @@ class Seek(NamedTuple):
 
 
 def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
-    """Returns the seeks to read, or None if there are so many that `seeks_query` should first find those with tasks.
-
-    With bookmarks, it is already known which seeks may have tasks, and only those are returned.
-    """
+    """Returns the seeks to read, or None if there are so many that `seeks_query` should first find those with tasks."""
     queue_ids, lanes, refs = request.queue_ids, _lanes(request), request.claimant.handler_refs
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
@@ -48,10 +45,7 @@ def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
 
 
 def _seeks_by_jumping(tx: Tx, request: ClaimRequest) -> Query:
-    """Builds a recursive query that jumps, in each queue and lane, from one handler with work to the next.
-
-    It begins with a made-up `ref` just below the session's lowest handler. The outer SELECT drops that row.
-    """
+    """Jumps from one handler with work to the next, beginning with a made-up `ref` below the lowest."""
     lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
     ready = _ready_tasks_sql(tx)
     lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in _lanes(request))
@@ -66,10 +60,7 @@ def _seeks_by_jumping(tx: Tx, request: ClaimRequest) -> Query:
 
 
 def _seeks_by_probing(tx: Tx, request: ClaimRequest) -> Query:
-    """Builds a query that finds the lowest and the highest handler with work, and tests each handler between them.
-
-    A GROUP BY would be simpler, but scans the whole queue if the statistics are old.
-    """
+    """Tests each handler between the lowest and the highest with work. With old statistics, a GROUP BY would scan."""
     lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
     ready = _ready_tasks_sql(tx)
     selects: list[str] = []
@@ -83,7 +74,7 @@ def _seeks_by_probing(tx: Tx, request: ClaimRequest) -> Query:
             f" AND h.handler_ref BETWEEN (SELECT MIN(handler_ref) {own}) AND (SELECT MAX(handler_ref) {own})"
             f" AND (SELECT 1 {in_lane} AND handler_ref = h.handler_ref LIMIT 1) = 1"
         )
-        params += [queue_id] * 4  # one for the queue's row, and one for each of the three subqueries
+        params += [queue_id] * 4
     return tx.dialect.union_all(selects), params
 
 
@@ -94,11 +85,7 @@ def _ready_tasks_sql(tx: Tx) -> str:
 def rows_query(
     tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int, *, keyless: bool = False
 ) -> Query:
-    """Selects at least the first `wanted + tried` rows of each queue.
-
-    `tried` counts the extra rows, for tried tasks and spares. With up to `DIRECT_SEEKS_MAX` seeks, each returns that
-    many. `keyless` selects only tasks without a fairness key.
-    """
+    """Selects at least the first `wanted + tried` rows of each queue. `tried` includes the spares."""
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
     key_condition = " AND fairness_key IS NULL" if keyless else ""
@@ -119,8 +106,8 @@ def rows_query(
     for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
-        # Merging the seeks in the database saves sending the extra rows of each. SQLite has a single writer, so its
-        # claims never compete, and read no spares.
+        # Merging in the database saves sending each seek's extra rows. On SQLite, claims never compete and read no
+        # spares.
         is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
         if is_merged:
             sql = f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}"
@@ -136,7 +123,6 @@ def rows_query(
 def _starts_by_queue(
     seeks: Sequence[Seek], bookmarks: index_bookmarks.IndexBookmarks | None
 ) -> list[list[tuple[Any, ...]]]:
-    """Returns, for each queue, the places where reading starts: its seeks, or each seek's bookmark in each tier."""
     starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
     for seek in seeks:
         if bookmarks is None:
@@ -147,15 +133,11 @@ def _starts_by_queue(
 
 
 def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[int] = ()) -> list[Candidate]:
-    """Returns the rows of `rows_query` in claim order, except those of paused handlers."""
     return sorted(Candidate._make(columns) for *columns, handler_ref in rows if handler_ref not in paused_handlers)
 
 
 def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
-    """Returns the reads of one seek, each as a condition on `tier` and the number of tasks that it must find.
-
-    With few urgent slots left, urgent and normal work are read separately: one must not hide the other.
-    """
+    """Returns the reads of one seek. With few urgent slots left, urgent work must not hide normal work."""
     reads = [("", wanted)]
     if urgent_left < wanted:
         reads = [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]

@@ -1,7 +1,4 @@
-"""Locks the tasks that a claim has chosen, and assigns them to the worker session.
-
-Each locked task is first checked for what the index cannot show, such as its deadline and its resource key.
-"""
+"""Locks the tasks that a claim has chosen, checks what the index cannot show, and assigns them to the session."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -29,15 +26,12 @@ from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 class LockedCandidates(NamedTuple):
     unassigned: list[Offer]  # in the order in which the tasks were chosen
-    consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
+    consumer: Principal | None  # the starter's, if it may consume tasks
     passed: list[str]
 
 
 def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
-    """Locks the first tasks of each line that are still claimable, skipping those that others have locked.
-
-    The starter's credential is read in the same round trip, unless `grants` has it.
-    """
+    """Locks the first tasks of each line that are still claimable, skipping those that others have locked."""
     # The first column is the database's time. SQLite has no expression for it, and gets a 0.
     columns = (
         f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, payload, payload_version,"
@@ -51,7 +45,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 
     locked = LockedCandidates(unassigned=[], consumer=consumer, passed=[])
     for (task_ids, count), rows in zip(wanted, results, strict=True):
-        # Since the limits were read, an attempt may have ended or a deadline passed, so the clock is set again.
+        # An attempt may have ended or a deadline passed since the limits were read.
         tx.set_now(max((now_us for now_us, *_ in rows), default=0), again=True)
         offers = {offer.task.task_id: offer for offer in map(_offer_from, rows)}
         for task_id in task_ids:
@@ -67,7 +61,6 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 def _send_with_credential(
     tx: Tx, queries: Sequence[tuple[str, Sequence[Any]]], starter: Starter | None, grants: Grants
 ) -> tuple[Sequence[Sequence[tuple[Any, ...]]], Principal | None]:
-    """Returns the rows of the queries, and the starter's principal if it may consume tasks. Takes one round trip."""
     credential_id = "" if starter is None else starter.credential_id
     must_read_credential = bool(credential_id) and credential_id not in grants.consumers
     if not must_read_credential:
@@ -83,10 +76,7 @@ def _offer_from(row: Sequence[Any]) -> Offer:
 
 
 class ResourcePermits:
-    """The free permits of the resource keys that one claim has locked.
-
-    With `wait=False`, a key that another transaction has locked is skipped, and so are its tasks.
-    """
+    """The free permits of the resource keys that one claim has locked."""
 
     def __init__(self, tx: Tx, *, wait: bool) -> None:
         self._tx = tx
@@ -102,11 +92,10 @@ class ResourcePermits:
         return None in self._free.values()
 
     def lock(self, offers: Sequence[Offer]) -> None:
-        """Locks the resource keys of these tasks, in id order.
+        """Locks the tasks' resource keys, in id order.
 
-        A claim can call this again, and then need a key that sorts before one that it has locked. Waiting for that key
-        could deadlock, so the key is skipped if another transaction has locked it. That transaction then updates the
-        tasks that wait for the key.
+        In a later call, waiting for a key that sorts before a locked one could deadlock, so it is skipped. The
+        transaction that has it then updates the tasks that wait for it.
         """
         refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
         highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
@@ -115,7 +104,7 @@ class ResourcePermits:
             self._free[ref] = resource_keys.free_permits(self._tx, ref, skip_locked=skip_locked)
 
     def acquire(self, task: TaskRow) -> bool:
-        """Takes a permit of the task's resource key, if it has one. If none is free, hides the task from claims."""
+        """Takes a permit of the task's resource key, or hides the task from claims if none is free."""
         if task.resource_ref is None:
             return True
         free = self._free[task.resource_ref]
@@ -136,7 +125,6 @@ def assign_tasks(
     permits: ResourcePermits,
     isolation: CrashIsolation,
 ) -> list[Offer]:
-    """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)
     too_early = _waiting_for_other_runs(ledger, locked.unassigned)
     assigned: list[Offer] = []
@@ -146,10 +134,9 @@ def assign_tasks(
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
             continue
         if task.task_id in too_early:
-            isolation.postpone(task)  # This is no crash isolation, but the task is hidden from claims in the same way.
+            isolation.postpone(task)
             continue
-        # The claim never chooses such a task of a slow key, but may have locked it as a spare. It then stops, so that
-        # no later task overtakes this one.
+        # This was locked as a spare. No later task may overtake it.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
@@ -189,7 +176,6 @@ def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
 
 
 def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
-    """Whether the claim may start the task, instead of only reserving it."""
     if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if request.starter.reconciles(task.handler_ref):
@@ -205,7 +191,7 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
 
 
 def _may_wait_as_running(task: TaskRow, capacity: Capacity) -> bool:
-    """A wait for a slot would use up a timeout or deadline, and occupy a resource key or a scarce permit."""
+    """Whether a wait for a slot would use up no timeout or deadline, and occupy no resource key or scarce permit."""
     has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
     return not has_time_limit and task.resource_ref is None and not capacity.limits.is_limited(task)
 

@@ -1,4 +1,4 @@
-"""The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps."""
+"""The steps of a claim's rounds, and what it remembers between them."""
 
 from collections.abc import Sequence
 from enum import Enum, auto
@@ -15,16 +15,12 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 
 
 class Taken(Enum):
-    """How much a round got."""
-
     EVERYTHING = auto()  # No candidate is left that the claim could take.
     ALL_CHOSEN = auto()  # It got every task that it chose, but there were further candidates.
     FEWER = auto()  # Some tasks were expired, blocked or locked by others.
 
 
 class Selection:
-    """The tasks that one claim has tried and taken."""
-
     def __init__(
         self,
         ledger: Ledger,
@@ -44,13 +40,12 @@ class Selection:
         self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
         self._isolation = CrashIsolation(ledger, request.claimant)
         self._tried: set[str] = set()
-        self._left_to_others = False  # whether `limit_to_share` has lowered the capacity
+        self._left_to_others = False
 
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
-        """Lowers the capacity to the worker's share of the tasks, so that other workers do not stay idle.
+        """Lowers the capacity to the worker's share, so that other workers do not stay idle.
 
-        Finding the share means counting tasks, which is slow while an old snapshot keeps dead rows in the index. Index
-        bookmarks exist only at such times, so the share is ignored while there are any.
+        That means counting tasks, which is too slow while the index has so many dead rows that it needs bookmarks.
         """
         capacity = self._capacity
         within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
@@ -64,7 +59,7 @@ class Selection:
     def postpone_for_crash_isolation(self) -> bool:
         """Postpones the next tasks that must not run on this worker, and returns whether there were any.
 
-        It acts only after the claim has postponed one. Hundreds may follow, and would otherwise need a round each.
+        Hundreds may follow the first, and would otherwise need a round each.
         """
         if not self._isolation.postponed_any:
             return False
@@ -77,12 +72,10 @@ class Selection:
         return bool(refused)
 
     def read_again(self) -> list[Candidate]:
-        """Returns the next candidates that the claim has neither tried nor passed."""
         candidates = claim_candidates.read(self._ledger, self._seeks, self._capacity, self._tried)
         return [candidate for candidate in candidates if candidate.task_id not in self._capacity.contention.passed]
 
     def take(self, candidates: Sequence[Candidate]) -> Taken:
-        """Chooses among the candidates, locks those tasks or their spares, and assigns them to the worker."""
         chosen = self._choose(candidates)
         if not chosen:
             return Taken.EVERYTHING
@@ -93,16 +86,14 @@ class Selection:
         assigned_all = len(self.offers) == len(self._tried)  # in all rounds so far
         if not (locked_all and assigned_all):
             return Taken.FEWER
-        # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
+        # The read asked for enough to fill the claim, so if all were chosen, the queues are empty.
         return Taken.EVERYTHING if len(chosen) == len(candidates) else Taken.ALL_CHOSEN
 
     def is_complete_after(self, taken: Taken) -> bool:
-        """Whether another round would gain nothing."""
         fairness, passed = self._capacity.fairness, self._capacity.contention.passed
         if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
             return True
-        # If the choice stopped before a slow key's task, another round would stop there too. The claim has got that far
-        # if it took all it chose, or if spares filled the free slots.
+        # If the choice stopped before a slow key's task, another round would stop there too.
         has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
         return fairness.needs_free_slot and has_reached_slow_key
 

@@ -17,7 +17,7 @@ _READS_PER_PACKET = 100  # keeps a packet within the database's size limit
 
 
 def run_together[T](tx: Tx, reads: Sequence[Read[T]]) -> list[T]:
-    """Runs the reads, and returns their results in the order in which they end. Each must yield at least once."""
+    """Returns the results in the order in which the reads end. Each must yield at least once."""
     results: list[T] = []
     waiting = [(read, next(read)) for read in reads]
     while waiting:

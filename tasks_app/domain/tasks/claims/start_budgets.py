@@ -1,10 +1,7 @@
-"""Keeps claims from reserving more tasks than the start rates of their queues and application will let start.
+"""Keeps claims from reserving more tasks than the start rates will let start.
 
-A budget is a token bucket of the size `budget.starts`. A task takes its token only when it starts, so a claim must set
-one aside for each task that is already reserved.
-
-Budgets and reservations are read by one statement. With two reads, a task that started between them could be missed:
-its token would still be in the budget, and it would no longer be reserved.
+A budget is a token bucket. A task takes its token only when it starts, so a claim sets one aside for each reserved
+task. One statement reads budgets and reservations, because two could miss a task that started between them.
 """
 
 from collections.abc import Collection, Sequence
@@ -19,13 +16,10 @@ from tasks_app.domain.tasks.claims.values import ClaimOutcome
 
 
 class Starts(NamedTuple):
-    """A budget, and the number of reserved tasks that will each take one of its tokens."""
-
     budget: StartBudget
     reserved: int
 
     def free(self, now_us: int) -> int:
-        """Returns how many more tasks may be reserved. It is negative if too many are."""
         return self.budget.left(now_us) - self.reserved
 
     def next_at(self, now_us: int) -> int | None:
@@ -34,7 +28,6 @@ class Starts(NamedTuple):
 
 
 def read(tx: Tx, application_id: str, queue_ids: Collection[str]) -> dict[str, Starts]:
-    """Returns a `Starts` for the application and each queue that has a start rate, by id. Takes no locks."""
     return _by_id(application_id, tx.rows(*_query(tx, application_id, queue_ids)))
 
 
@@ -44,8 +37,7 @@ def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
         return
     application_id = outcome.offers[0].task.application_id
     queue_ids = {offer.task.queue_id for offer in outcome.offers}
-    # The application's lock makes concurrent claims check one after the other. The flush usually takes it, but not if
-    # the transaction's finishes and claims leave the application's counters unchanged.
+    # The lock makes concurrent claims check one after the other. The flush takes it only if the counters change.
     lock = f"SELECT 1 FROM orbit_application WHERE application_id = %s{tx.dialect.for_update()}", [application_id]
     _, rows = tx.queries(lock, _query(tx, application_id, queue_ids))
     if any(starts.free(tx.now_us) < 0 for starts in _by_id(application_id, rows).values()):

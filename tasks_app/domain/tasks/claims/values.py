@@ -11,12 +11,10 @@ from tasks_app.rules.attempt_items import Claimant, Starter
 
 
 class EmptyReason(Enum):
-    """Why a claim found nothing: the first condition that was not met."""
-
     NO_WORK = "no_work"
     QUEUE_PAUSED = "queue_paused"
     QUEUE_HELD = "queue_held"
-    APPLICATION_LIMIT = "application_limit"  # the application has reached its `max_running`
+    APPLICATION_LIMIT = "application_limit"
     QUEUE_LIMIT = "queue_limit"  # the queue has reached its `max_running`, or other claims kept using up a limit
     START_RATE = "start_rate"
     KEY_LIMIT = "key_limit"  # a fairness key is paused, or is at or near one of its limits
@@ -25,8 +23,8 @@ class EmptyReason(Enum):
 class Candidate(NamedTuple):
     """A claimable task as the index shows it. Candidates sort in the order in which they are claimed."""
 
-    tier: int  # the negated priority in a STRICT namespace; always 0 in an AGED one
-    position: int  # `dispatch_at`; in a queue with fairness keys, the place that `key_candidates.py` gave the task
+    tier: int
+    position: int  # `dispatch_at`, or with fairness keys its place in their turns
     available_at: int
     task_id: str
     queue_id: str
@@ -45,12 +43,10 @@ Share = Callable[[Tx, Sequence[Candidate]], int]
 def in_order(
     candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
 ) -> list[Candidate]:
-    """The default allocation: index order. STRICT namespaces use one that shares a tier among queues by weight."""
     return cap_urgent(sorted(candidates), urgent_limit)[:limit]
 
 
 def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candidate]:
-    """Keeps only the first `urgent_limit` urgent candidates, and all others. The candidates must be sorted."""
     urgent = [candidate for candidate in candidates if candidate.is_urgent]
     excess = {candidate.task_id for candidate in urgent[urgent_limit:]}
     return [candidate for candidate in candidates if candidate.task_id not in excess]
@@ -76,13 +72,10 @@ class UnsafeStarts:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRequest:
-    """A session's request for up to `limit` tasks.
+    """A session's request for up to `limit` tasks, of one queue (AGED) or of all its queues (STRICT).
 
-    `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
-    `urgent_limit` is how many of the tasks may be urgent, so that slots stay free for the others. None means all.
-    `starter` is set if the session runs its offers immediately, so that the claim can start those that are safe to
-    retry. `starts_ahead` means that a started task may still have to wait for a slot on the worker.
-    The first `free_slots` tasks can run at once. `slow_keys` has (queue, fairness key) pairs.
+    `starter` is set if the claim may start tasks, and `starts_ahead` if they may still have to wait for a slot. The
+    first `free_slots` tasks can run at once. `slow_keys` has (queue, fairness key) pairs.
     """
 
     claimant: Claimant
@@ -96,7 +89,7 @@ class ClaimRequest:
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     is_speculative: bool = False
-    share: Share | None = None  # None: the claim need not leave any tasks to other workers
+    share: Share | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -109,8 +102,6 @@ class ClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A committed reservation or started attempt (see `ClaimRequest.starter`), with what the worker needs to run it."""
-
     task: TaskRow
     payload: str
     payload_version: str
@@ -123,13 +114,11 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class ClaimOutcome:
-    """The offers of a claim, and what the scheduler needs in order to decide when to claim again."""
-
     offers: tuple[Offer, ...]
-    reason: EmptyReason | None = None  # why nothing was claimed; ignore it if there are offers
+    reason: EmptyReason | None = None  # ignore it if there are offers
     retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
-    may_have_more: bool = False  # more tasks may be claimable right now
+    may_have_more: bool = False
     needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
-    left_to_others: bool = False  # it had room for more tasks than its `share`
+    left_to_others: bool = False
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
-    has_start_rate: bool = False  # on the application or on any of the queues
+    has_start_rate: bool = False

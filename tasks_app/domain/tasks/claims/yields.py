@@ -1,7 +1,6 @@
-"""Revokes a worker's unstarted reservations so that more urgent tasks can run.
+"""Revokes a worker's reservations so that more urgent tasks can run.
 
-Started tasks are never affected: the row lock serializes a yield with a concurrent `start`. A yielded task keeps its
-place in the queue and is claimable again after a short delay. A yield does not count as an attempt.
+The row lock serializes a yield with a concurrent `start`. A yielded task keeps its place, and uses no attempt.
 """
 
 import random
@@ -26,10 +25,7 @@ from tasks_app.states import EventType, Lane, TaskState
 def yield_reservations(
     request: ClaimRequest, reservations: Sequence[AttemptRef], *, free_urgent_slots: int | None
 ) -> list[AttemptRef]:
-    """Releases and returns the reservations that yield to more urgent tasks which the session could otherwise claim.
-
-    `reservations` are in claim order. At most `request.limit` urgent tasks are considered.
-    """
+    """Releases and returns the reservations that yield. `reservations` are in claim order."""
     if not reservations:
         return []
     yielded = run_transaction(lambda tx: _yield_in(tx, request, reservations, free_urgent_slots))
@@ -52,7 +48,7 @@ def _yield_in(
     }
     reserved = [rows[task_id] for task_id in unstarted]
     for row in reserved:
-        # A released reservation frees a permit of its queue, which another task of that queue can use.
+        # A released reservation frees a permit of its queue.
         if row.queue_id in room:
             room[row.queue_id] += 1
     waiting_priorities = _claimable_together(candidates, room)
@@ -84,13 +80,10 @@ def _yield_one(ledger: Ledger, row: TaskRow) -> None:
 def choose(
     reserved: Sequence[TaskRow], priorities: Sequence[int], *, min_delta: int, free_urgent_slots: int | None
 ) -> list[TaskRow]:
-    """Chooses which of `reserved` (in claim order) yield to waiting tasks with these `priorities`.
+    """Chooses one reservation for each waiting task whose priority is at least `min_delta` higher.
 
-    One reservation yields for each task whose priority is at least `min_delta` higher. The most urgent task replaces
-    the lowest priority, and among equals the newest claim. A task that has yielded too often is exempt.
-
-    A worker can keep some slots for normal tasks. `free_urgent_slots` is how many more urgent tasks it may take, or
-    None without such a limit. Once that number is 0, an urgent task can only replace another urgent task.
+    The most urgent task replaces the lowest priority, and among equals the newest claim. Once `free_urgent_slots` is 0,
+    an urgent task can only replace another urgent task.
     """
     # Sorted so that the next one to go is at the end.
     candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)
@@ -109,10 +102,7 @@ def choose(
 
 
 def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
-    """Returns the priorities of the candidates that could all be reserved together.
-
-    For example, five tasks of a queue or resource key with one free permit cause one yield, not five.
-    """
+    """Returns the priorities of the candidates that could all be reserved, so that one permit causes one yield."""
     # `permits` maps each task with a resource key to a pair: the key, and its free permits.
     permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
     free_by_key = dict(permits.values())
@@ -124,5 +114,5 @@ def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -
         room[candidate.queue_id] -= 1
         if resource_ref is not None:
             free_by_key[resource_ref] -= 1
-        priorities.append(-candidate.tier)  # Under STRICT, the tier is the negated priority.
+        priorities.append(-candidate.tier)
     return priorities

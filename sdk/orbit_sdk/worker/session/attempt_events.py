@@ -1,4 +1,4 @@
-"""Describes the end of an attempt as a log event. `reporting/events.py` has the text of each event."""
+"""Describes the end of an attempt as a log event."""
 
 import json
 from typing import Any, NamedTuple
@@ -23,7 +23,7 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
     if report is None:
         return Event("task_ended", fields)
     runs_again = task_state in ("SCHEDULED", "READY")
-    # A report with both a wait and an error code is the backoff of a failed step, which is logged as a failure.
+    # This is the backoff of a failed step.
     waits_to_retry = report.wait and report.code and runs_again
     if report.outcome == "FAILED" or waits_to_retry:
         fields |= {"code": report.code, "message": report.message}

@@ -1,4 +1,4 @@
-"""Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result."""
+"""Defines what a worker knows about one attempt."""
 
 import enum
 import math
@@ -33,8 +33,6 @@ class Phase(enum.Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Attempt:
-    """One attempt, or the reservation of one. Only `WorkerProtocol` and its parts change the phase."""
-
     attempt_id: str
     fencing_token: str
     task: Mapping[str, Any]
@@ -49,15 +47,15 @@ class Attempt:
     hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
     expires_at: float = math.inf  # The deadline of its task.
 
-    progress: tuple[int, str | None] | None = None  # The latest percentage and message, if not sent yet.
+    progress: tuple[int, str | None] | None = None  # Not sent yet.
     had_progress: bool = False
-    # The server rejects progress after a `finish`. While this is set, the `finish` waits for the last progress.
+    # The server rejects progress after a `finish`.
     finish_awaits_progress: bool = False
-    steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
+    steps: Sequence[Mapping[str, Any]] = ()  # Of earlier attempts.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: LogBuffer | None = None  # Not sent yet.
     report: Report | None = None
-    report_rejected: bool = False  # The server has already replied INVALID to a report.
+    report_rejected: bool = False
     successor: Attempt | None = None
 
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
@@ -66,14 +64,12 @@ class Attempt:
     lost: bool = False
 
     # The next three are for a Celery task that is not safe to repeat. Stopping it would leave its work half done.
-    # `ActiveAttempts` sets the first two when the handler starts.
     outlives_lease: bool = False  # A lost lease neither kills the handler nor frees the slot.
     is_awaited: bool = False  # Even after the lease is lost, the server delays the task's next run until this one ends.
     must_stop: bool = False  # The server has refused a renewal, and has not allowed the handler to continue.
 
-    # What is known about the steps with `once=True`, in case the lease is lost.
-    open_step: str | None = None  # The latest such step that has begun. Its result is sent even without a lease.
-    # Such a step has a reconcile function, which must not be called while the handler may still do the work.
+    open_step: str | None = None  # The latest step with `once=True` that has begun.
+    # Its reconcile function must not be called while the handler may still do the work.
     has_reconciled_step: bool = False
 
     def __repr__(self) -> str:
@@ -87,9 +83,8 @@ class Attempt:
 
     @property
     def reports_its_end(self) -> bool:
-        """Whether the server must learn when the handler ends, even if the lease is lost by then.
-
-        The task's retry, or the next task with its key, must not run alongside this handler.
+        """Whether the server must learn when the handler ends, even without a lease, so that no retry or task with its
+        key runs beside it.
         """
         return self.is_awaited or self.keeps_place
 
@@ -98,7 +93,6 @@ class Attempt:
         return {"task_id": self.task.get("task_id"), **result_id_field(self.task.get("payload"))}
 
     def fail_pending_steps(self) -> None:
-        """Fail the step reports that wait for a reply, so that the handler stops."""
         reports, self.step_reports = self.step_reports, []
         for report in reports:
             report.committed.set_exception(Cancelled("LEASE_LOST"))

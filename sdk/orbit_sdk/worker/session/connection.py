@@ -1,11 +1,11 @@
-"""Defines the state that `WorkerProtocol` keeps for one connection to a server."""
+"""Defines the state that a worker keeps for one connection."""
 
 import enum
 from dataclasses import dataclass
 
 HEARTBEAT_SECONDS = 10.0
 SILENCE_SECONDS_MAX = 20.0  # Shorter than a lease, so that a new connection can still renew the running attempts.
-RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.2, 5.0  # The backoff after the server fails to process a request.
+RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.2, 5.0
 _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1,024 errors.
 
 
@@ -29,13 +29,12 @@ class Connection:
     next_heartbeat_at: float = 0.0
     # None after a failed `resize`, so that the worker sends another.
     announced_capacity: int | None = None
-    announced_reserve: int = 0  # The part of that capacity that is the reserve.
+    announced_reserve: int = 0
 
-    accepts_logs: bool = False  # A server that is set to keep no task logs accepts none.
-    is_server_too_old: bool = False  # The server has refused the `hello`, because it is older than this SDK.
+    accepts_logs: bool = False
+    is_server_too_old: bool = False
 
-    # The connection was opened after the worker had drained, only to report attempts that have lost their lease. The
-    # worker sends no `drain` on it, because the server would then close it.
+    # It was opened after the worker had drained, only for late results. Another `drain` would make the server close it.
     follows_drain: bool = False
     consecutive_errors: int = 0
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.

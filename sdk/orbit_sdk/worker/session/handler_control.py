@@ -40,15 +40,14 @@ class HandlerControl:
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
-                # No renewal extends a lease beyond `hard_deadline`, so at that time the timeout is what has ended it.
                 attempt.has_timed_out |= now >= attempt.hard_deadline
                 self._cancel_without_lease(attempt)
 
     def lose_lease(self, attempt: Attempt) -> None:
         """Give up an attempt whose lease is lost, and cancel its handler.
 
-        Until the handler stops, renewals continue as a sign that it still runs, if the attempt `reports_its_end` or has
-        a reconcile function. That function could otherwise find no effect just before the handler completes the work.
+        Renewals may continue as a sign that it still runs. A reconcile function could otherwise find no effect just
+        before the handler completes the work.
         """
         self._slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")

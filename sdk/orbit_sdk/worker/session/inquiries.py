@@ -1,7 +1,4 @@
-"""Takes inquiries from the server and sends their answers.
-
-When the server announces that some are due, the worker fetches them one at a time with `inquire`.
-"""
+"""Fetches due inquiries from the server one at a time, and sends their answers."""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -13,14 +10,12 @@ from orbit_sdk.shared import server_frames, worker_frames
 from orbit_sdk.worker.session.messages import Request, Requests, members_of
 from orbit_sdk.worker.workflows.reconciling import Answer
 
-CALLS_MAX = 4  # Calls of reconcile functions run beside the worker's slots, so that busy slots do not delay them.
+CALLS_MAX = 4  # Reconcile functions run beside the slots, so that busy slots do not delay them.
 SLOW_SECONDS = 5.0  # After this long, a call is *slow*, and delays neither other inquiries nor a shutdown.
 
 
 @dataclass(frozen=True, eq=False)
 class Inquiry:
-    """A question about a task, one of its steps, or its completion record."""
-
     inquiry_id: str
     kind: str
     task: Mapping[str, Any]
@@ -30,22 +25,21 @@ class Inquiry:
 
 
 class Inquiries:
-    """The inquiries of one session. The runtime removes each from `taken`, and later passes it to `answer`."""
+    """The runtime removes each inquiry from `taken`, and later passes it to `answer`."""
 
     def __init__(self, requests: Requests, log_event: Callable[..., None]) -> None:
         self._requests = requests
         self._log_event = log_event
         self.are_due = False
-        self.taken: deque[Inquiry] = deque()  # Received, but the reconcile function is not called yet.
+        self.taken: deque[Inquiry] = deque()
         self._is_asking = False
-        # The inquiries that count against CALLS_MAX, each with the time at which its call becomes slow.
+        # The inquiries that count against CALLS_MAX.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
-        self._unsent: deque[Inquiry] = deque()  # Keys of `_answers`.
+        self._unsent: deque[Inquiry] = deque()
 
     @property
     def idle(self) -> bool:
-        """Whether a shutdown has no inquiry to wait for."""
         return not self._is_asking and not self._slow_at
 
     def disconnected(self) -> None:

@@ -1,8 +1,4 @@
-"""Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`.
-
-An item's status ALREADY means that it was resent, and had been committed before. LOST means that the server has ended
-the lease.
-"""
+"""Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -46,7 +42,6 @@ class ItemReplies:
         self._numbers = numbers
 
     def receive(self, request: Request, message: frames.ItemsReply, now: float) -> None:
-        """Handle a reply that has items. Raises ProtocolViolation if it does not match the request."""
         items = message.items
         handle = _ITEM_HANDLERS[type(message)]
         if len(items) != len(request.subjects):
@@ -88,8 +83,7 @@ class ItemReplies:
         # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
     def _on_stepped(self, report: StepReport, item: frames.StepResult, sent_at: float, now: float) -> None:
-        """Wake the handler that waits for this report."""
-        self._late.steps.discard(report)  # It has been answered, so it is not resent as a late result.
+        self._late.steps.discard(report)
         if not report.is_pending:
             return
         attempt = report.attempt
@@ -108,7 +102,6 @@ class ItemReplies:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: frames.FinishResult, sent_at: float, now: float) -> None:
-        """Forget an attempt whose result was committed or came too late. `item.next` answers its successor's start."""
         if attempt in self._late.finishes:
             self._on_late_finished(attempt, item)
             return
@@ -126,7 +119,7 @@ class ItemReplies:
         else:
             self._on_report_rejected(attempt, item)
         if attempt.successor is not None and attempt.attempt_id not in self._slots:
-            # The report was rejected permanently, so its successor was not started and needs a `start` of its own.
+            # The report was rejected for good, so its successor was not started.
             self._outgoing.starts.append(attempt.successor)
 
     def _on_late_finished(self, attempt: Attempt, item: frames.FinishResult) -> None:
@@ -136,14 +129,10 @@ class ItemReplies:
             self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
 
     def _on_report_rejected(self, attempt: Attempt, item: frames.InvalidItem) -> None:
-        """Replace a report that the server found invalid with the failure REPORT_REFUSED.
+        """Replace an invalid report with the failure REPORT_REFUSED.
 
-        In three cases, the worker sends nothing more and lets the lease expire:
-
-        - The server has rejected the replacement too.
-        - The worker cancelled the handler by its own clock. The server had asked for no cancel, but the task has not
-          failed either.
-        - The report only said that the handler had stopped without a result, which must not fail the task.
+        The lease is left to expire instead if the replacement was rejected too, or if the task has not failed: the
+        worker cancelled it by its own clock, or only reported that it had stopped.
         """
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
@@ -158,7 +147,6 @@ class ItemReplies:
 
 
 def _reports_loss(attempt: Attempt) -> bool:
-    """Whether the worker's report says that the handler ended without a result. That is not the reply's status LOST."""
     return attempt.report is not None and attempt.report.outcome == "LOST"
 
 

@@ -8,11 +8,10 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 @dataclass(slots=True)
 class LateWork:
     are_results_accepted: bool = False
-    # The attempts whose handlers still run. The server refuses their renewals, but learns from them that the task's
-    # retry, or the next task with its key, must wait.
+    # The server refuses their renewals, but learns from them that a retry, or the next task with the key, must wait.
     running: set[Attempt] = field(default_factory=set)
     finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
-    # The unacknowledged results of steps with `once=True`. They are sent even if the lease is lost in the meantime.
+    # The unacknowledged results of steps with `once=True`.
     steps: set[StepReport] = field(default_factory=set)
 
     @property

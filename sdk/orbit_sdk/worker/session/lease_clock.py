@@ -13,7 +13,7 @@ OVERDUE_SECONDS = 1.0
 if hasattr(time, "CLOCK_BOOTTIME"):  # On Linux, time.monotonic() stops while the machine is suspended.
 
     def elapsed() -> float:
-        """Return the current time, in seconds, on a monotonic clock that all processes on the machine share."""
+        """Return the seconds on a monotonic clock that all processes on the machine share."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 else:
@@ -24,15 +24,14 @@ class LeaseClock:
     """Times each lease from when it was requested, not from when the reply arrived."""
 
     def __init__(self) -> None:
-        self.lease_seconds = 30.0  # The server's `welcome` replaces this default.
-        self._server_offset = math.inf  # An upper bound on the server's clock minus the worker's. Infinite until known.
+        self.lease_seconds = 30.0
+        self._server_offset = math.inf  # An upper bound on the server's clock minus the worker's.
 
     def synchronize(self, server_time: str, requested_at: float) -> None:
-        # The server read its clock after `requested_at`, so the offset is an upper bound.
+        # The server read its clock after `requested_at`.
         self._server_offset = parse_instant(server_time).timestamp() - requested_at
 
     def server_time(self, now: float) -> float:
-        """Return the server's time at `now`, in seconds since the epoch."""
         return now + self._server_offset
 
     def begin(self, attempt: Attempt, now: float) -> None:
@@ -46,7 +45,6 @@ class LeaseClock:
         attempt.renew_at = now + self.lease_seconds / 3  # This leaves time for another try if a renewal fails.
 
     def time_limit(self, attempt: Attempt) -> float:
-        """Return when the attempt times out or its task expires. The server ends its lease soon afterwards."""
         return min(attempt.expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:

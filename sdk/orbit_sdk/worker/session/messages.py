@@ -20,8 +20,8 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # The server limits the unanswered frames. Other requests leave 16 for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
-# Bulk data in the socket would delay renewals, so this limits a batch, and the unanswered bytes of each kind of
-# request. Each kind has its own allowance, so that logs cannot make results wait.
+# Bulk data in the socket would delay renewals. Each kind of request has its own window, so that logs cannot make
+# results wait.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _SERVER_TYPES = {frame.__struct_config__.tag for frame in get_args(server_frames.ServerMessage)}
@@ -43,15 +43,14 @@ class Profile:
     handlers: Sequence[tuple[str, str]]
     resource_keys: bool = True
     normal_reserved_slots: int = 0  # The part of `capacity` that tasks with a priority above 0 may not use.
-    max_starts: int | None = None  # The worker starts no more attempts than this.
+    max_starts: int | None = None
     replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
     keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
-    app_version: str | None = None  # The release of the program, for display on the admin site.
+    app_version: str | None = None
     late_results: bool = True
     reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)
 
     def hello(self, capacity: int, session_id: str | None, *, may_start: bool = True) -> str:
-        """Return the first message on a connection. With `may_start`, the server may start tasks with their offers."""
         application = "" if self.app_version is None else f" app/{self.app_version}"
         # With `start_on_offer`, the worker promises to run each offered task at once.
         has_slot_for_every_offer = (
@@ -93,21 +92,18 @@ class Request:
     kind: str
     subjects: Sequence[Any]
     sent_at: float = 0.0
-    size: int = 0  # In bytes.
+    size: int = 0
 
 
 class Requests:
-    """Numbers a session's requests, and keeps each one until the server replies."""
-
     def __init__(self) -> None:
         self.frame_bytes_max = FRAME_BYTES_MAX
         self._seq = 0
         self._in_flight: dict[int, Request] = {}
-        self._bytes_in_flight: Counter[str] = Counter()  # By kind.
+        self._bytes_in_flight: Counter[str] = Counter()
 
     @property
     def has_room(self) -> bool:
-        """Whether another request may be sent. Renewals and heartbeats are sent regardless."""
         return len(self._in_flight) < _IN_FLIGHT_MAX
 
     def has_room_for(self, kind: str) -> bool:
@@ -118,15 +114,11 @@ class Requests:
 
     @property
     def has_room_for_progress(self) -> bool:
-        """Whether another renewal may be sent just for its progress.
-
-        Progress uses only part of the in-flight limit, because a server may delay replies to frequent renewals.
-        """
+        """Whether a renewal may be sent just for its progress. A server may delay replies to frequent renewals."""
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
         return self.has_room_for("renew") and renewals < _IN_FLIGHT_MAX // 3
 
     def acknowledge(self, reply: server_frames.Reply | server_frames.NodeError, seq: int) -> Request:
-        """Remove and return the request that a reply belongs to. Raises ProtocolViolation."""
         request = self._in_flight.pop(seq, None)
         if request is None:
             raise ProtocolViolation(f"a reply to the unknown request {seq!r}")
@@ -137,7 +129,6 @@ class Requests:
         return request
 
     def clear(self) -> None:
-        """Discard all requests after a disconnect, because their replies will never arrive."""
         self._in_flight.clear()
         self._bytes_in_flight.clear()
 
@@ -148,10 +139,7 @@ class Requests:
         subjects: Sequence[Any] = (),
         sent_at: float = 0.0,
     ) -> str:
-        """Register a request and return its frame. `members` follow its `seq`.
-
-        `subjects` can be left out if the items of the reply are ignored.
-        """
+        """Register a request and return its frame. Leave out `subjects` if the items of the reply are ignored."""
         self._seq += 1
         encoded = worker_frames.encode(declaration(self._seq, *members))
         request = self._in_flight[self._seq] = Request(declaration.__name__.lower(), subjects, sent_at, len(encoded))
@@ -172,7 +160,7 @@ class Requests:
         while queue and len(subjects) < MESSAGE_ITEMS_MAX:
             item = worker_frames.encode(item_of(queue[0]))
             size = len(item) + 1  # with its comma
-            if size > bytes_left and subjects:  # The first item is sent whatever its size.
+            if size > bytes_left and subjects:
                 break
             bytes_left -= size
             subjects.append(queue.popleft())
@@ -198,7 +186,7 @@ class _Head(msgspec.Struct):
 
 
 def members_of(part: msgspec.Struct, numbers: Numbers) -> dict[str, Any]:
-    """Return the members that a part of a frame has, with the users' JSON decoded without changing a number."""
+    """Return a struct's members, with the users' JSON decoded without changing a number."""
     members: dict[str, Any] = msgspec.to_builtins(part, enc_hook=text_of)  # The hook gets each `Raw`.
     for name in ("payload", "result", "call"):
         if name in members:
@@ -219,19 +207,18 @@ def finish_item(attempt: Attempt) -> worker_frames.FinishItem:
 
 
 def release_item(attempt: Attempt) -> worker_frames.ReleaseItem:
-    """Return an item of `release`. If the server has started the attempt, it says that the handler never ran."""
     return worker_frames.ReleaseItem(attempt.attempt_id, attempt.fencing_token, attempt.phase is Phase.RELEASING)
 
 
 def log_item(attempt: Attempt) -> worker_frames.LogItem:
-    """Remove the attempt's unsent log lines, and return them as an item."""
+    """Remove the attempt's unsent log lines, and return them."""
     unsent, attempt.log = attempt.log or LogBuffer(), None
     dropped = min(unsent.dropped, worker_frames.LOG_LINES_DROPPED_MAX)
     return worker_frames.LogItem(attempt.attempt_id, attempt.fencing_token, unsent.text, dropped)
 
 
 def renewal_item(attempt: Attempt) -> worker_frames.RenewItem:
-    """Remove the attempt's unsent progress, if any, and return it in the item."""
+    """Remove the attempt's unsent progress, and return it."""
     unsent, attempt.progress = attempt.progress, None
     progress = None if unsent is None else worker_frames.Progress(*unsent)
     return worker_frames.RenewItem(attempt.attempt_id, attempt.fencing_token, progress)

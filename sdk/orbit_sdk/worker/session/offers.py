@@ -15,8 +15,6 @@ from orbit_sdk.worker.session.slots import Slots
 
 
 class Offers:
-    """Assigns the offers in `slots` in their order. `run` starts the handler of an attempt that has a lease."""
-
     def __init__(
         self, slots: Slots, outgoing: Outgoing, leases: LeaseClock, run: Callable[[Attempt, float], None]
     ) -> None:
@@ -24,8 +22,8 @@ class Offers:
         self._outgoing = outgoing
         self._leases = leases
         self._run = run
-        self.reserve: Reserve | None = None  # None unless the worker and the namespace both allow one.
-        # The attempts that have snoozed with a `hold`. The server may not have committed those holds yet.
+        self.reserve: Reserve | None = None
+        # The server may not have committed these attempts' holds yet.
         self._holding: list[Attempt] = []
 
     @property
@@ -39,7 +37,6 @@ class Offers:
     def fill_slots(self, now: float) -> None:
         slots = self._slots
         unsent_finishes = self._outgoing.next_finishes()
-        # A predecessor is a finished attempt whose unsent `finish` can carry the start of an offer.
         predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
         while (offer := slots.next_offer()) is not None:
             if offer.phase is Phase.STARTED_AHEAD:
@@ -79,10 +76,7 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Release the offers from the attempt's queue, because the attempt has snoozed with a `hold`.
-
-        They are all released even if the hold is for one fairness key, because offers do not name their key.
-        """
+        """Release all offers of the attempt's queue, even for a hold of one key, because offers name no key."""
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
 
@@ -90,7 +84,7 @@ class Offers:
         """Whether the server made this offer without knowing of a hold that may apply to it."""
         if not self._holding:
             return False
-        # An attempt leaves `slots` when its `finish` is acknowledged. From then on, the server applies the hold.
+        # Once a `finish` is acknowledged, the server applies the hold.
         self._holding = [attempt for attempt in self._holding if attempt.attempt_id in self._slots]
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 

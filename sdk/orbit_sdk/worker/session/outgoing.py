@@ -1,7 +1,4 @@
-"""Queues what a worker has to send, and packs it into frames.
-
-Each `…_frames` method returns what `Requests` has room for, and leaves the rest queued for a later call.
-"""
+"""Queues what a worker has to send, and packs as much into frames as `Requests` has room for."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -12,7 +9,7 @@ from orbit_sdk.shared.worker_frames import Drain, Finish, Log, Release, Start, S
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.messages import WINDOW_BYTES, Requests, finish_item, log_item, release_item, start_item
 
-_LOG_ROUND_SECONDS = 1.0  # How often the log lines of running attempts are sent.
+_LOG_ROUND_SECONDS = 1.0
 _LOG_ITEMS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even when every character is escaped.
 
 
@@ -24,7 +21,7 @@ class Outgoing:
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
         self.progress: deque[Attempt] = deque()
-        self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
+        self.logs: dict[str, Attempt] = {}
         self.is_drain_due = False
         self._next_log_round_at = 0.0
         self._ids_left_in_log_round: deque[str] = deque()
@@ -59,10 +56,7 @@ class Outgoing:
         return attempt.attempt_id not in self.logs
 
     def next_finishes(self) -> Iterator[Attempt]:
-        """Yield the attempts that will be reported soon, so that their `finish` can start a successor.
-
-        A `finish` behind more than WINDOW_BYTES of results is left out, because its start would wait for their replies.
-        """
+        """Yield the attempts whose `finish` can start a successor. Behind a window of results, the start would wait."""
         if not self._requests.has_room_for("finish"):
             return
         bytes_ahead = 0
@@ -86,10 +80,7 @@ class Outgoing:
         return [self._requests.frame(Drain)]
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
-        """Return `log` messages. A running attempt's lines are sent once a second, and a finished attempt's at once.
-
-        Lines are never sent twice, and they are dropped if the server does not accept logs.
-        """
+        """Return `log` messages. A running attempt's lines are sent once a round, and a finished attempt's at once."""
         self._begin_log_round_if_due(now)
         frames = []
         due_attempts = self._take_attempts_with_due_logs()
@@ -103,25 +94,21 @@ class Outgoing:
         return frames
 
     def _begin_log_round_if_due(self, now: float) -> None:
-        """Begin a round, in which each attempt with unsent lines sends them once, unless the last one is unfinished.
-
-        An attempt that logs again meanwhile waits for the next round, so on a slow connection it crowds out no other.
+        """Begin a round, in which each attempt sends its lines once, so that on a slow connection none crowds out
+        another.
         """
         if now >= self._next_log_round_at and not self._ids_left_in_log_round:
             self._next_log_round_at = now + _LOG_ROUND_SECONDS
             self._ids_left_in_log_round.extend(self.logs)
 
     def _take_attempts_with_due_logs(self) -> Iterator[Attempt]:
-        """Yield the finished attempts that have unsent lines, and then the rest of the round.
-
-        Each attempt is removed from `logs` only when it is yielded, so the caller can stop at any point.
-        """
+        """Yield the finished attempts and then the rest of the round. The caller can stop at any point."""
         for attempt in self.finishes:
             if attempt.attempt_id in self.logs:
                 yield self.logs.pop(attempt.attempt_id)
         while self._ids_left_in_log_round:
             attempt_id = self._ids_left_in_log_round.popleft()
-            if attempt_id in self.logs:  # The loop above may have taken it, in this call or an earlier one.
+            if attempt_id in self.logs:
                 yield self.logs.pop(attempt_id)
 
 

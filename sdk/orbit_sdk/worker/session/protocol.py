@@ -1,15 +1,7 @@
-"""Implements the worker's side of `orbit.worker.v1` as a state machine without I/O or a clock.
+"""Implements the worker's side of `orbit.worker.v1`.
 
 The worker passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
 `progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
-
-A task normally takes this path:
-
-1. The server offers it (`_on_offer`), and it waits for a slot.
-2. `frames` sends `start`, and the handler runs once the server has replied. A started offer skips this. The server
-   makes those only for retryable tasks, and only to a worker with a slot for every offer.
-3. While the handler runs, `frames` renews the attempt's lease.
-4. `report` queues the outcome, and `frames` sends it in a `finish`.
 
 A lease does not depend on a connection. After a reconnect, the worker renews its leases, and resends each unanswered
 `start` and `finish`, which are idempotent. It times a lease from when it sent the request, so a handler is cancelled
@@ -46,10 +38,7 @@ from orbit_sdk.worker.session.slots import Slots
 
 
 class State(enum.Enum):
-    """The state of the worker. It only moves forward, and a reconnect does not change it.
-
-    ACTIVE ── drain() ► DRAINING ── `draining` received ► DRAIN_ACKNOWLEDGED ── `drained` received ► DRAINED
-    """
+    """The state only moves forward, and a reconnect does not change it."""
 
     ACTIVE = "active"
     DRAINING = "draining"
@@ -98,13 +87,11 @@ class WorkerProtocol:
 
     @property
     def is_drained(self) -> bool:
-        """Whether the server has confirmed the drain, and the worker has nothing left to tell it.
-
-        The server also sends `drained` when a lease expires, and the worker may then still have a result.
+        """Whether the worker has nothing left to tell the server. That also sends `drained` when a lease expires,
+        although the worker may still have a result.
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
-        # Only late results, and the renewals of handlers without a lease, can remain to be sent.
         has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
         return self.idle or not has_use_for_connection
 
@@ -117,7 +104,6 @@ class WorkerProtocol:
         return self.profile.hello(capacity, self.session_id, may_start=not self.draining)
 
     def disconnected(self) -> None:
-        """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
         self.connection = Connection()
         self._requests.clear()
         self.inquiries.disconnected()
@@ -127,7 +113,6 @@ class WorkerProtocol:
     # -- Sending
 
     def frames(self, now: float) -> list[str]:
-        """Return the messages that are due, in the order in which they must be sent."""
         connection, outgoing = self.connection, self._outgoing
         if not connection.is_established:
             return []
@@ -171,7 +156,7 @@ class WorkerProtocol:
         return self.paused or self.connection.follows_drain
 
     def _capacity(self) -> int:
-        """Return the capacity without the reserve, less the handlers without a lease, which the server cannot count."""
+        """Return the capacity without the reserve. The server cannot count the handlers without a lease."""
         if self._wants_no_offers:
             return 0
         return max(0, self.profile.capacity - self.slots.running_without_lease)
@@ -197,7 +182,6 @@ class WorkerProtocol:
         attempt = Attempt(message.attempt_id, message.fencing_token, task, offered_at=now)
         self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
         if self.offers.reserve is not None:
-            # A task that uses a permit would keep other tasks waiting while it sat in the reserve.
             is_limited = "resource_key" in attempt.task or bool(message.limited)
             self.offers.reserve.task_offered(now, is_limited=is_limited)
         is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
@@ -208,14 +192,11 @@ class WorkerProtocol:
         elif self.connection.follows_drain:
             # No `drain` is sent on this connection, so the server would not take the offer back by itself.
             self._outgoing.releases.append(attempt)
-        elif not is_draining:  # An offer that arrives during a drain is ignored, and the server releases it.
+        elif not is_draining:  # During a drain, the server releases it.
             self.slots.queue_offer(attempt)
 
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
-        """Run an attempt that the server started with its offer, queue it for a slot, or release it.
-
-        It already has a lease, so it takes a free slot even during a drain or a pause, when `may_wait` is false.
-        """
+        """Run, queue or release a started offer. It has a lease, so it takes a free slot even in a drain or a pause."""
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
         is_held = self.offers.is_held(attempt)
         # Without a reserve, the server starts an offer only if the worker has announced a slot for it.
@@ -290,7 +271,7 @@ class WorkerProtocol:
         self.slots.policy = Policy(message.namespace_policy)
         self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, message.max_message_bytes)
         self.connection.accepts_logs = message.log_bytes_max is not None
-        # Only the policy AGED allows a reserve. Under STRICT, its tasks could delay a more urgent one.
+        # Under STRICT, a reserve could delay a more urgent task.
         if self.profile.keeps_reserve and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
@@ -326,7 +307,6 @@ class WorkerProtocol:
             self.state = State.DRAIN_ACKNOWLEDGED
 
     def _on_request_failed(self, request: Request, message: server_frames.NodeError, now: float) -> None:
-        """Retry a request after a backoff. The server could not process it, but keeps the connection open."""
         self._host.log_event("error", code=message.code, message=message.message, about=request.kind)
         self.connection.back_off(now)
         if request.kind == "start":
@@ -351,9 +331,8 @@ class WorkerProtocol:
     # -- Timers
 
     def expire(self, now: float) -> None:
-        """Cancel handlers whose lease has expired. Call it regularly, connected or not.
-
-        They are still renewed while they run: if the server accepts that, no other worker gets the task.
+        """Cancel handlers whose lease has expired. Call it regularly, connected or not. Their renewals continue: if the
+        server accepts one, no other worker gets the task.
         """
         self.inquiries.expire(now)
         self._control.cancel_expired(now)
@@ -361,7 +340,7 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """Free the slot of a handler that has ended, and queue its outcome. `report` is None if it has none."""
+        """Free the slot of a handler that has ended, and queue its outcome, if it has one."""
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
         if attempt.reports_its_end and has_given_up_lease:
@@ -387,17 +366,14 @@ class WorkerProtocol:
             self._outgoing.progress.append(attempt)
 
     def report_late(self, attempt: Attempt, report: Report | None) -> None:
-        """Send a late result. Unless it resolves the UNKNOWN task, the server keeps it as evidence for an operator.
-
-        A handler that merely stopped on request has no outcome to send, but the server may be waiting for its end.
-        """
+        """Send a late result. Even without an outcome, the server may be waiting for the handler's end."""
         self._late.running.discard(attempt)
         has_outcome = report is not None and report.outcome in ("SUCCEEDED", "FAILED")
         if has_outcome or attempt.reports_its_end:
             attempt.report = report if has_outcome else lost("LEASE_LOST", "it ended after it had lost its lease")
             self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
-        # If the server may accept the result, only its reply shows whether the result was discarded.
+        # Only the reply shows whether the server has accepted it.
         is_logged_on_reply = self._late.are_results_accepted and attempt in self._late.finishes
         if not is_logged_on_reply:
             self._control.log_attempt("result_discarded", attempt)
@@ -410,7 +386,6 @@ class WorkerProtocol:
         self.slots.handler_ended(attempt)
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:
-        """Send an attempt's first progress immediately, and after that the latest one every PROGRESS_SECONDS."""
         if attempt.phase is Phase.REPORTING:  # A thread that outlives its handler must not delay the result.
             return
         attempt.progress = progress
@@ -445,18 +420,16 @@ class WorkerProtocol:
     # -- Draining and pausing
 
     def drain(self) -> None:
-        """Stop accepting offers and drop the queued ones. The state becomes DRAINED after the last attempt ends."""
         if self.state is State.ACTIVE:
             self.state = State.DRAINING
         self._outgoing.is_drain_due = True
         self.offers.drop_all()
 
     def messages_after_exit(self) -> list[str]:
-        """Return the messages that report the handlers which are still running as stopped.
+        """Return the messages that report the running handlers as stopped.
 
-        Only the end of this process stops those handlers. So another program sends the messages afterwards, one at a
-        time, on a new connection (see `stopping/exit_reports.py`). `drain` comes before `finish`, so that the tasks'
-        retries are not offered to that connection.
+        Only this process's end stops them, so another program sends the messages afterwards, on a new connection.
+        `drain` comes first, so that the tasks' retries are not offered to it.
         """
         with_lease = [attempt for attempt in self.slots if attempt.phase is Phase.RUNNING]
         running = deque([*with_lease, *self._late.running])
@@ -474,7 +447,6 @@ class WorkerProtocol:
         return messages
 
     def pause(self, paused: bool) -> None:
-        """Pause by announcing a capacity of 0, or resume."""
         self.paused = paused
         if paused:
             self.offers.drop_all()

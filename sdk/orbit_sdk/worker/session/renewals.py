@@ -1,7 +1,4 @@
-"""Decides when leases are renewed.
-
-Progress has no message of its own. It is sent with a renewal, so an attempt with new progress is renewed early.
-"""
+"""Decides when leases are renewed. Progress is sent with a renewal, so new progress makes one early."""
 
 from collections import deque
 
@@ -31,7 +28,7 @@ class Renewals:
     def lease_frames(self, now: float) -> list[str]:
         if now < self.next_scan_at:
             return []
-        # This is called for every batch of messages, and a scan visits every attempt, so scans are spaced out.
+        # A scan visits every attempt, so scans are spaced out.
         self.next_scan_at = now + self._leases.lease_seconds / 15
         renewable = (*self._slots.leased, *self._late.running)
         due = deque(attempt for attempt in renewable if attempt.renew_at <= now)
@@ -50,7 +47,7 @@ class Renewals:
         frames = []
         while due and self._requests.has_room_for_progress:
             batch = dict.fromkeys(take_batch(due))
-            # Since an attempt was queued, an ordinary renewal may have sent its progress, or it may have been dropped.
+            # A renewal may have sent an attempt's progress meanwhile, or it may have been dropped.
             attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self._slots]
             if attempts:
                 frames.append(self._renew_frame(attempts, now))

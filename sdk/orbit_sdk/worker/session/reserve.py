@@ -1,9 +1,7 @@
-"""Decides the size of a worker's reserve.
+"""Decides the size of a worker's reserve, which should have only what the worker will start soon.
 
-A *refill* is the time from one task's finish until the offer of the next, during which a slot without a reserve is
-idle. No other worker can run a task that waits in the reserve, so it should have only what this worker will start soon.
-
-The periods below are extended by the measured refill, so that a slow server does not look like a slow task.
+A *refill* is the time from one task's finish until the offer of the next. The periods below are extended by the
+measured refill, so that a slow server does not look like a slow task.
 """
 
 import math
@@ -11,45 +9,39 @@ from collections import deque
 
 from orbit_sdk.limits import CAPACITY_MAX
 
-WINDOW_SECONDS = 0.2  # The finish rate is measured over this period, plus two refills.
+WINDOW_SECONDS = 0.2  # The finish rate is measured over this period.
 FINISHES_MIN = 4  # With fewer in that period, the next finish is too hard to predict.
-COVERED_SECONDS = 0.1  # The reserve lasts this long at that rate, plus one refill.
-# The whole reserve is released to the server if a task waits, and no task finishes, for this long plus one refill.
+COVERED_SECONDS = 0.1  # The reserve lasts this long at that rate.
+# The reserve is released if a task waits, and none finishes, for this long.
 STALL_SECONDS_MAX = 0.07
-# Even while tasks keep finishing, the reserve is released once a task has waited for this long plus two refills. That
-# is twice as long as the reserve is meant to last.
+# Even while tasks keep finishing, it is released once a task has waited for this long.
 WAIT_SECONDS_MAX = 0.2
 REFILL_SECONDS_MAX = 0.2  # The estimate is capped, so that a slow database does not make a worker hoard tasks.
-REVIEW_SECONDS = 0.02  # Between two reviews of a reserve that is not empty.
-SUSPENSION_SECONDS = 1.0  # How long the reserve stays empty after the offer of a limited task.
+REVIEW_SECONDS = 0.02
+SUSPENSION_SECONDS = 1.0  # The reserve stays empty this long after the offer of a limited task.
 TASKS_PER_SLOT_MAX = 6
-_AVERAGED_REFILLS = 16  # Each new refill has a weight of one in this many in the moving average.
+_AVERAGED_REFILLS = 16
 _GROWTH_MIN = 1.25
 
 
 class Reserve:
-    """The size of the reserve on one connection. It is 0 while the worker is idle or runs long tasks."""
-
     def __init__(self, concurrency: int) -> None:
         self.size = 0
         self.review_at = math.inf  # An empty reserve needs no timer.
         self._size_max = min(TASKS_PER_SLOT_MAX * concurrency, CAPACITY_MAX - concurrency)
         self._finished_at: deque[float] = deque()
-        self._refill_seconds = 0.0  # A moving average.
+        self._refill_seconds = 0.0
         self._suspended_until = -math.inf
 
     def task_finished(self, now: float, reply_seconds: float) -> None:
-        # A refill is estimated at twice `reply_seconds`, because the claim after a finish takes about as long.
+        # The claim after a finish takes about as long as the reply.
         self._finished_at.append(now)
         latest_refill_seconds = min(2 * reply_seconds, REFILL_SECONDS_MAX)
         self._refill_seconds += (latest_refill_seconds - self._refill_seconds) / _AVERAGED_REFILLS
         self._review_if_empty(now)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
-        """Note an offer. `is_limited`: it has a resource key, or counts against a limit that other tasks wait for.
-
-        Such a task must not wait for a slot, so the worker keeps no reserve while it receives them.
-        """
+        """Note an offer. A limited task has a permit that others may wait for, so it must not wait for a slot."""
         if is_limited:
             self._suspended_until = now + SUSPENSION_SECONDS
             self.review_at = now
@@ -61,10 +53,7 @@ class Reserve:
             self.review_at = now
 
     def review(self, now: float, waiting_since: float | None) -> bool:
-        """Update `size`, and return whether the tasks that have no slot must be released.
-
-        `waiting_since` is when the oldest of them was offered, or None if there are none.
-        """
+        """Update `size`, and return whether to release the tasks without a slot. The oldest is `waiting_since`."""
         is_suspended = now < self._suspended_until
         must_release = waiting_since is not None and (is_suspended or now > self._release_at(waiting_since))
         if must_release or is_suspended:

@@ -1,8 +1,4 @@
-"""Resumes a session on a new connection.
-
-Any message may have been lost with the previous connection, so the worker compares its attempts with the server's,
-which `welcome` lists in `held`.
-"""
+"""Resumes a session. Any message may have been lost, so the worker compares its attempts with those in `welcome`."""
 
 from collections.abc import Mapping
 
@@ -25,13 +21,13 @@ class Resumption:
     def resume(self, server_attempts: Mapping[str, HeldAttempt], greatest_offered_id: str, now: float) -> None:
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
-            queue.clear()  # The code below queues the unsent items again, together with the unacknowledged ones.
+            queue.clear()  # They are queued again below.
         self._resend_late_work(now)
         # A successor's start is resent within the `finish` of the attempt before it.
         successors = {attempt.successor for attempt in self._slots}
         for attempt in list(self._slots):
             if attempt.phase is Phase.OFFERED:
-                # An offer that the server does not list has been taken back. A draining worker starts no offer at all.
+                # An offer that the server does not list has been taken back.
                 if attempt.attempt_id not in server_attempts or self._is_draining:
                     self._slots.remove(attempt)
             elif attempt.phase is Phase.STARTING:
@@ -64,14 +60,12 @@ class Resumption:
         """Release an attempt that only the server lists, unless its handler may have run."""
         attempt_id = item.attempt_id
         if item.state == "RESERVED":
-            # A release needs only the id and the token, and not the task.
             self._outgoing.releases.append(Attempt(attempt_id, item.fencing_token, {}))
         elif was_never_received:
-            # The server started it with an offer that never arrived, so no handler has run. It is released, because
-            # letting its lease expire would use up one of the task's attempts.
+            # Letting its lease expire would use up an attempt, or make the task UNKNOWN.
             undelivered = Attempt(attempt_id, item.fencing_token, {}, phase=Phase.RELEASING)
             self._slots.add(undelivered)
             self._outgoing.releases.append(undelivered)
         else:
-            # This session started the attempt, and it may still be running. Its lease is left to expire.
+            # It may still be running.
             self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item.task_id)

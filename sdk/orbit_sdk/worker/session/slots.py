@@ -26,11 +26,11 @@ class Slots:
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
         self.max_starts = max_starts
-        self.started = 0  # All handlers that were ever started.
+        self.started = 0
         self.concurrency = concurrency
-        self.policy = Policy.AGED  # The namespace's policy.
-        self.starting = 0  # Attempts whose `start` is not acknowledged yet.
-        self.running = 0  # Running handlers, including those that lost their lease.
+        self.policy = Policy.AGED
+        self.starting = 0
+        self.running = 0  # Including those without a lease.
         self.running_without_lease = 0
         # Slots whose child process is still starting. They get no task, whose timeout would run in the meantime.
         self.unready = 0
@@ -54,7 +54,6 @@ class Slots:
 
     @property
     def unreported(self) -> list[Attempt]:
-        """The started attempts whose result the server has not acknowledged."""
         return [attempt for attempt in self if attempt.phase in (Phase.RUNNING, Phase.REPORTING)]
 
     @property
@@ -77,7 +76,7 @@ class Slots:
         self._attempts[attempt.attempt_id] = attempt
 
     def remove(self, attempt: Attempt) -> None:
-        """Remove the attempt if it is in the table. A handler that is still running keeps its slot."""
+        """Remove the attempt. A handler that is still running keeps its slot."""
         self._attempts.pop(attempt.attempt_id, None)
         self._unsettled.discard(attempt)
 
@@ -108,7 +107,7 @@ class Slots:
         return self.offers()[max(0, self.free) :]
 
     def _is_waiting(self, attempt: Attempt) -> bool:
-        """Whether an entry of the heap still waits for a slot. A revoked or released offer stays in the heap."""
+        """Whether an entry still waits for a slot. A revoked or released offer stays in the heap."""
         is_current = self._attempts.get(attempt.attempt_id) is attempt
         return is_current and attempt.phase in (Phase.OFFERED, Phase.STARTED_AHEAD)
 
@@ -120,7 +119,6 @@ class Slots:
 
     def can_hand_over(self, finishing: Attempt) -> bool:
         """Whether the commit of this attempt's `finish` leaves a settled slot for a successor."""
-        # Handing over removes one attempt from `_unsettled`, so this is `has_settled_slot` after that removal.
         return finishing in self._unsettled and self.free >= len(self._unsettled)
 
     def hand_over(self, finishing: Attempt, successor: Attempt) -> None:
@@ -140,7 +138,6 @@ class Slots:
         self._unsettled.add(attempt)
 
     def lease_lost(self, attempt: Attempt) -> None:
-        """Remove the attempt. Its handler occupies a slot until `handler_ended`."""
         attempt.lost = True
         self.running_without_lease += 1
         self.remove(attempt)

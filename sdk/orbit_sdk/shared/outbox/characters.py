@@ -11,7 +11,6 @@ _NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def with_storable_text[ResultT](execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
-    """Run a statement that stores an error's message. If the database lacks a character, escape the texts."""
     try:
         return execute(statement, *values)
     except Exception as error:

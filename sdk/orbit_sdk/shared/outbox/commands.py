@@ -1,14 +1,10 @@
-"""Delivers the commands.
-
-Those with one reference are delivered in the order in which they were written, after the task's entry. Each is
-idempotent, so several relays can deliver the same one.
+"""Delivers the commands: those with one reference in order, after the task's entry. Each is idempotent.
 
 A group's commands have the same `next_attempt_at`. A request takes one *page* of due commands. A large group must not
-delay a single cancel or signal that follows it, so if the first page is full, a page of later groups goes first.
+delay a later cancel or signal, so if the first page is full, a page of later groups goes first.
 
-Ending a task can let another start, which a later page was to cancel. A group that continues beyond the page is the
-*cut group*, and Orbit may *defer* its cancels. They are sent again at the end of their group
-(docs/internals/decisions/workflows.md).
+Ending a task can let another start, which a later page was to cancel. So Orbit may *defer* the cancels of the *cut
+group*, which continues beyond the page. They are sent again at the end of their group.
 """
 
 import json
@@ -31,9 +27,9 @@ COMMANDS_PER_ROUND = 32  # of these, the most that are not cancels, because each
 class Command(NamedTuple):
     id: int
     reference: str
-    entry_id: int | None  # the task's outbox entry, if it has one
+    entry_id: int | None
     action: str  # CANCEL, SIGNAL or SCHEDULE, unless a later release has written the row
-    name: str  # of the signal or the schedule
+    name: str
     payload: str  # JSON: the signal's payload, the cancel's reason and scope, or the schedule's change
     attempts: int
     created_at: datetime
@@ -49,13 +45,13 @@ class _Due(NamedTuple):
     """A task or a schedule that has commands to deliver."""
 
     reference: str
-    group: datetime  # as the database driver returns it
+    group: datetime
     is_deferred: bool
 
 
 class _Page(NamedTuple):
     references: list[_Due]  # in the order in which their commands became due
-    cut_group: datetime | None  # the group that may have more commands than are on the page
+    cut_group: datetime | None
 
 
 class _Item(NamedTuple):
@@ -75,8 +71,6 @@ class _EntryState(NamedTuple):
 
 
 class Commands:
-    """`send_tombstones` sends the canceled entries with the given IDs."""
-
     def __init__(self, table: OutboxTable, orbit: Orbit, send_tombstones: Callable[[Sequence[int]], None]) -> None:
         self._table = table
         self._orbit = orbit
@@ -91,7 +85,6 @@ class Commands:
         return self._statuses
 
     def reasons_of(self, entries: Sequence[Entry]) -> dict[int | None, str | None]:
-        """Return the reason of each canceled entry's first cancel, by the entry's ID."""
         pending = self._pending([entry.reference for entry in entries]).values()
         cancels = [command for commands in pending for command in commands if command.action == "CANCEL"]
         return {cancel.entry_id: tree_cancels.reason_in(cancel.payload) for cancel in reversed(cancels)}
@@ -108,8 +101,7 @@ class Commands:
         return [first]
 
     def _page(self, *, after: datetime | None) -> _Page:
-        """Read the first due commands of the groups that follow the group `after`, or of all groups if it is None."""
-        # With the index, a page has a group's oldest commands. MariaDB could instead sort them all, into any order.
+        # Without the index, MariaDB could return a group's commands in any order.
         source = f"{self._table.by_index('orbit_command_due', COMMAND_TABLE)} WHERE {IS_DELIVERABLE}"
         values = [self._table.destination, self._table.timestamp()]
         if after is not None:
@@ -127,8 +119,7 @@ class Commands:
     def _pending(self, references: Sequence[str]) -> dict[str, list[Command]]:
         if not references:
             return {}
-        # The state is selected instead of filtered on. With a condition on it, stale statistics could make the database
-        # read every pending command.
+        # With a condition on the state, stale statistics could make the database read every pending command.
         columns = f"state = 'PENDING' AND destination = %s, {', '.join(Command._fields)}"
         markers = ", ".join(["%s"] * len(references))
         statement = f"SELECT {columns} FROM {COMMAND_TABLE} WHERE reference IN ({markers})"
@@ -185,7 +176,6 @@ class Commands:
         return {entry_id: _EntryState._make(values) for entry_id, *values in rows}
 
     def _row_or_answer(self, command: Command, entry: _EntryState | None) -> Row | Answer:
-        """Return the row that delivers a command, or its answer if that is certain without Orbit."""
         if entry is not None and entry.state != "SENT":
             return self._answer_without_task(command, entry)
         members = {"kind": command.action, "task_id": command.reference if entry is None else entry.task_id}
@@ -262,12 +252,12 @@ class Commands:
             self._table.execute(f"UPDATE {table} SET is_deferred = TRUE WHERE id IN ({id_list(deferred)})")
 
     def _refuse(self, command: Command, answer: Answer) -> None:
-        """Mark a command as refused for good. Its `next_attempt_at` then records when that happened."""
+        """Refuse a command for good. Its `next_attempt_at` then records when."""
         self._orbit.log.error("Orbit refused the %s: %s: %s", command, answer.code, answer.message)
         self._update({"state": "REFUSED", "next_attempt_at": self._table.timestamp()}, answer, "id = %s", command.id)
 
     def _postpone(self, command: Command, answer: Answer) -> None:
-        """Record a failure in all pending commands with this one's reference, so that they keep their order."""
+        """Postpone all pending commands with this one's reference, so that they keep their order."""
         if answer.code == too_old.CODE or command.action == "SCHEDULE":
             self._orbit.log.warning("The %s has to wait: %s", command, answer.message)
         changes: dict[str, object] = {"attempts": command.attempts + 1}

@@ -1,8 +1,7 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
-Until then, the command `orbit_recover` may need the arguments, to send the entry again after Orbit was restored from a
-backup. So each sensitive entry has an *erasure*: a reminder in the table of commands, at which a relay asks Orbit
-whether the task has ended.
+Until then, they may be needed to send the entry again after a restore. An *erasure* is a reminder in the table of
+commands, at which a relay asks Orbit whether the task has ended.
 """
 
 import hashlib
@@ -46,7 +45,7 @@ def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
 
 
 def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
-    """Check every erasure once, whether or not it is due. Stop if Orbit cannot be reached."""
+    """Check every erasure once, whether or not it is due."""
     condition = f"state = '{STATE}' AND destination = %s AND action = '{ACTION}'"
     for erasure_id, entry_id in table.execute(
         f"SELECT id, entry_id FROM {COMMAND_TABLE} WHERE {condition}", table.destination
@@ -56,10 +55,7 @@ def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
 
 
 def _erase(table: OutboxTable, orbit: Orbit, erasure_id: int, entry_id: int) -> bool:
-    """Erase the entry's arguments and delete the erasure, or return False if the arguments may still be needed.
-
-    They are not needed once its task has ended, or if it has ended unsent. Any other entry may be sent again.
-    """
+    """Erase the entry's arguments, or return False if it may have to be sent again."""
     is_canceled = f"canceled_at IS NOT NULL AND error_code <> '{CANCEL_REFUSED}'"
     ended_unsent = f"state = 'REFUSED' AND NOT {old_rows.IS_CANCELING} AND ({is_canceled} OR superseded_by IS NOT NULL)"
     entries = table.execute(f"SELECT request, task_id, {ended_unsent} FROM {ENTRY_TABLE} WHERE id = %s", entry_id)
@@ -76,24 +72,19 @@ def is_sensitive(request: str) -> bool:
 
 
 def erased(request: str) -> str:
-    """Return a sensitive request with a digest in place of its payload. Any other request is returned as it is.
-
-    The digest must never change, because a repeated idempotency key is compared with it.
+    """Replace a sensitive payload with a digest. That must never change: a repeated idempotency key is compared with
+    it.
     """
     members = _sensitive_members(request)
     if members is None or ERASED in members:
         return request
     digest = hashlib.sha256(ascii(members["payload"]).encode()).hexdigest()
-    # `_sensitive_members` has kept the numbers as bytes, and `default` turns them back into numbers.
+    # `default` turns the bytes back into numbers.
     return json.dumps({**members, "payload": None, ERASED: digest}, default=json.loads, separators=(",", ":"))
 
 
 def _sensitive_members(request: str) -> dict[str, Any] | None:
-    """Parse a request, or return None if it is not sensitive.
-
-    So that equal payloads get equal digests, objects are sorted by name, and numbers are kept as the bytes that were
-    written.
-    """
+    """Parse a sensitive request. For a stable digest, objects are sorted, and numbers are kept as bytes."""
     if '"sensitive"' not in request:
         return None
     try:

@@ -24,7 +24,6 @@ class ExportedEntry(NamedTuple):
 
 
 def entries_to_export(table: OutboxTable) -> Iterator[ExportedEntry]:
-    """Yield the entries that were sent, or that are still to run."""
     quote, outbox = table.connection.ops.quote_name, table.outbox_id
     columns = f"id, {quote('key')}, request, task_id, created_at, fairness_hash, COALESCE({quote('position')}, id)"
     condition = "id > %s AND destination = %s AND (state = 'SENT' OR state = 'PENDING' AND canceled_at IS NULL)"

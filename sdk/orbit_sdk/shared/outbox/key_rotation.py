@@ -1,11 +1,10 @@
 """Shares the relay's batches between queues and fairness keys, so that no backlog delays the others.
 
-The relay first reads a batch without regard to keys. If that batch is full, others may be waiting behind it, so half of
-it is given to the *rotation*: to the queues in turn, and within each queue to its keys in turn.
+Half of a full batch goes to the *rotation*: to the queues in turn, and within each to its keys in turn. The relay walks
+an index and jumps over the rest of each key that fills a *page* (one read), so a large backlog costs no more.
 
-The relay walks an index in the order of `fairness_hash` and jumps over the rest of each key that fills a *page* (one
-read), so a batch reads only a few pages however large the backlog is. Entries without a key count as one more key, and
-the entries of SDKs that hash only the key count as one more queue. Below, a `key` is a whole fairness hash.
+Entries without a key count as one more key, and those of older SDKs as one more queue. Below, a `key` is a whole
+fairness hash.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,16 +23,13 @@ Queue = range
 
 
 class KeyRotation:
-    """One relay's position among the queues, and among the fairness keys of each."""
-
     def __init__(self, table: OutboxTable) -> None:
         self._table = table
-        self._after_queue = BEFORE_ALL_KEYS  # the hash after which the search for the next queue begins
-        self._after_key: dict[Queue, int] = {}  # likewise for each queue's next key
+        self._after_queue = BEFORE_ALL_KEYS
+        self._after_key: dict[Queue, int] = {}
         self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
     def share(self, batch: Sequence[Entry]) -> list[Entry]:
-        """Return a batch in which the rotation's entries alternate with the first entries of the full `batch`."""
         rotation_size = (len(batch) + 1) // 2
         queues = self._next_queues(min(QUEUES, rotation_size))
         due_by_queue = {}
@@ -42,7 +38,6 @@ class KeyRotation:
             due_by_queue[queue] = self._next_keys(queue, rotation_size // len(queues), pages)
         self._last_due = due_by_queue
 
-        # Within a queue, the keys take turns. Then the queues do, and finally the rotation and the given batch.
         ids_of_each_queue = [_alternating(*due_by_key.values()) for due_by_key in due_by_queue.values()]
         rotation_ids = _alternating(*ids_of_each_queue)[:rotation_size]
         entries = {entry.id: entry for entry in batch}
@@ -59,13 +54,12 @@ class KeyRotation:
             missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]
             if not missed_keys:
                 continue
-            self._after_key[queue] = missed_keys[0] - 1  # The next search then finds that key first.
+            self._after_key[queue] = missed_keys[0] - 1
             if len(missed_keys) == len(due_by_key):
                 self._after_queue = queue.start - 1
         self._last_due = {}
 
     def _next_queues(self, limit: int) -> list[Queue]:
-        """Advance past up to `limit` queues that have pending entries. After the last queue, begin again."""
         queues: list[Queue] = []
         while len(queues) < limit:
             page = self._table.pending_by_key(self._after_queue, 1)
@@ -74,7 +68,7 @@ class KeyRotation:
                 queues.append(_queue_of(key))
                 self._after_queue = queues[-1].stop - 1
                 continue
-            # Search on from the index's start only if no queue has been found yet, so that none is listed twice.
+            # Begin again only if no queue has been found yet, so that none is listed twice.
             nothing_is_pending = self._after_queue == BEFORE_ALL_KEYS
             self._after_queue = BEFORE_ALL_KEYS
             if queues or nothing_is_pending:
@@ -82,7 +76,7 @@ class KeyRotation:
         return queues
 
     def _next_keys(self, queue: Queue, limit: int, pages: int) -> dict[int, list[int]]:
-        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones, by key."""
+        """Advance past up to `limit` keys, and return the IDs of their oldest due entries."""
         due_by_key: dict[int, list[int]] = {}
         for _ in range(pages):
             page = self._table.pending_by_key(self._after_key.get(queue, queue.start - 1), PAGE_ENTRIES)
@@ -93,7 +87,7 @@ class KeyRotation:
                 if is_due:
                     due_by_key.setdefault(key, []).append(entry_id)
                 self._after_key[queue] = key
-            if len(in_queue) < PAGE_ENTRIES:  # The queue has no more keys, so its next turn begins at the first one.
+            if len(in_queue) < PAGE_ENTRIES:  # The queue has no more keys.
                 self._after_key.pop(queue, None)
                 break
         return due_by_key

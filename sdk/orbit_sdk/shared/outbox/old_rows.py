@@ -1,9 +1,7 @@
-"""Converts the rows that a web process of 1.10.0 still writes during a deploy. No other module knows their form.
+"""Converts the rows that a web process of 1.10.0 still writes during a deploy.
 
-- It marks the cancel of an unsent entry with the state REFUSED and the error code CANCELING.
-- It stores the change of a schedule in the state of the erasures.
-
-A relay converts each when its command is due. Until then, the model converts an entry as it reads it.
+It marks the cancel of an unsent entry as REFUSED with the code CANCELING, and stores the change of a schedule in the
+state of the erasures.
 """
 
 from collections.abc import Sequence

@@ -9,16 +9,16 @@ from typing import ClassVar
 from .pruning import Release
 from .rows import Answer, Row, Status, Unsendable
 
-FIRST_DELAY_SECONDS = 1.0  # the limits of the backoff between two attempts to send a row
+FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 60.0
 
 
 class Orbit(ABC):
     log: ClassVar[logging.Logger]
-    is_unreachable = False  # whether this relay has failed to reach Orbit in the current round, which ends the round
+    is_unreachable = False  # in the current round, which this ends
 
     def deliver(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
-        """Send the rows, and return an answer for each. A row that fails the whole request does not stop the others."""
+        """Return an answer for each row. One that fails the whole request does not stop the others."""
         try:
             return self._request(outbox, rows) if rows else []
         except Unsendable as error:

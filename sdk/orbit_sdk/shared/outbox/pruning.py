@@ -1,9 +1,8 @@
-"""Decides when a relay deletes sent entries: when Orbit has deleted an entry's succeeded task, or after `KEPT`.
+"""Deletes sent entries: when Orbit has deleted an entry's succeeded task, or after `KEPT`.
 
-The server's setting ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a *period* of their own, but an outbox does not
-know how its tasks ended. So the relay sends Orbit the idempotency keys of the entries that are older than the period,
-and deletes those that Orbit *releases*. The request also tells Orbit that the entries will not be sent again
-(docs/internals/decisions/history.md).
+ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a *period* of their own, but an outbox does not know how its tasks
+ended. So the relay sends Orbit the keys of older entries, and deletes those that Orbit *releases*. The request also
+tells Orbit that they will not be sent again.
 """
 
 import time
@@ -16,12 +15,12 @@ from .table import BEFORE_ALL_KEYS, OutboxTable, Timestamp
 
 KEPT = timedelta(days=30)
 SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younger entries need no request.
-# A relay asks this much later, because a task's period starts when the task ends, not when its entry is sent.
+# A task's period starts when it ends, not when its entry is sent.
 LAG = timedelta(hours=1)
 REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
-KEYS_MAX = 200  # of one request
-PRUNE_SECONDS = 600.0  # between two searches for expired entries
-PRUNE_ENTRIES = 500  # deleted in one step
+KEYS_MAX = 200
+PRUNE_SECONDS = 600.0
+PRUNE_ENTRIES = 500
 
 
 class SentEntry(NamedTuple):
@@ -31,10 +30,8 @@ class SentEntry(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Orbit's answer to a relay that wants to delete entries."""
-
-    days: int | None  # for how long Orbit keeps succeeded tasks, if they have a period of their own
-    keys: Sequence[str]  # the idempotency keys whose entries can be deleted
+    days: int | None  # the period, if there is one
+    keys: Sequence[str]  # whose entries can be deleted
 
 
 class Pruner:
@@ -57,10 +54,7 @@ class Pruner:
         return has_more
 
     def delete_older(self, before: datetime, limit: int = PRUNE_ENTRIES) -> int:
-        """Delete up to `limit` entries that were sent or superseded before a moment, and return how many.
-
-        The commands that were refused before it go too.
-        """
+        """Delete up to `limit` sent or superseded entries, and return how many. Refused commands go too."""
         table, moment = self._table, self._table.moment(before)
         is_old = "destination = %s AND next_attempt_at < %s"
         table.execute(f"DELETE FROM {COMMAND_TABLE} WHERE state = 'REFUSED' AND {is_old}", table.destination, moment)
@@ -86,9 +80,9 @@ class Pruner:
         return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
 
     def _delete_released(self, age: timedelta) -> bool:
-        """Ask Orbit about a batch of entries older than `age`, and delete the released ones. Return if more may follow.
+        """Delete a batch of released entries, and return whether more may follow.
 
-        Each call continues after the previous batch. Otherwise the entries that have to stay would fill every batch.
+        Each call continues after the previous batch, or the entries that have to stay would fill every batch.
         """
         if time.monotonic() >= self._revisit_at:
             self._after = None
@@ -104,8 +98,8 @@ class Pruner:
 
     def _sent(self, before: datetime, after: SentEntry | None, limit: int) -> list[SentEntry]:
         table, moment = self._table, self._table.moment(before)
-        # `updated_at` leaves out an old entry that has only just been sent. It may still be in another relay's request,
-        # and Orbit needs its idempotency key to recognize that request as a duplicate.
+        # An old entry that was only just sent may still be in another relay's request, which Orbit must recognize as a
+        # duplicate.
         condition = "state = 'SENT' AND destination = %s AND next_attempt_at < %s AND updated_at < %s"
         values: list[object] = [table.destination, moment, moment]
         if after is not None:

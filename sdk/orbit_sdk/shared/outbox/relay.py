@@ -1,15 +1,10 @@
 """Runs the rounds of a relay.
 
-An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
-with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send one
-entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
+An entry stays PENDING until its outcome is known, and Orbit answers a repeat with the original receipt. So several
+relays can send one entry. No transaction is open during a request.
 
-A backlog is sent by priority, but every fourth batch takes the entries that have been due longest, so that none
-starves. Queues and fairness keys share such a batch (`key_rotation.py`).
-
-The relay keeps only two orders: that of a sequence (`sequences.py`), and that of a cancel and a later call which could
-merge with its task (`cancels.py`). Orbit decides everything else. A debounced call that a newer one has overtaken is
-sent right after it, because Orbit would run it if it arrived after the newer task's start.
+A backlog is sent by priority, but every fourth batch goes by age, so that no entry starves. The relay keeps only two
+orders: that of a sequence, and that of a cancel and a later call which could merge with its task.
 """
 
 import itertools
@@ -30,19 +25,19 @@ from .table import BY_AGE, BY_PRIORITY, Entry, OutboxTable, Work
 BATCH_ENTRIES_MAX = 32
 OVERTAKEN_MAX = 500  # the most entries of one debounce group that a round sends ahead of their turn
 ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
-WARNING_SECONDS = 60.0  # between two warnings about postponed entries
+WARNING_SECONDS = 60.0
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
 
 
 @dataclass
 class RoundResult:
-    """Counts the entries and commands of one round. `seen` counts all, and `later` those that stay pending."""
+    """Counts the entries and commands of one round."""
 
     seen: int = 0
     sent: int = 0
     refused: int = 0
     later: int = 0
-    may_have_more: bool = field(default=False, compare=False, repr=False)  # More may have been due already.
+    may_have_more: bool = field(default=False, compare=False, repr=False)
     has_more_to_erase: bool = field(default=False, compare=False, repr=False)
     has_open_cancels: bool = field(default=False, compare=False, repr=False)  # Some cancels are only partly done.
     is_retry: bool = field(default=False, compare=False, repr=False)  # Every entry had been tried before.
@@ -55,8 +50,6 @@ class RoundResult:
 
 
 class Rounds:
-    """Carries the rows of one outbox and destination to one namespace."""
-
     def __init__(self, table: OutboxTable, orbit: Orbit, batch: int = BATCH_ENTRIES_MAX) -> None:
         self._table = table
         self._orbit = orbit
@@ -66,7 +59,7 @@ class Rounds:
         self._commands = Commands(table, orbit, self._send_ahead)
         self._orders = itertools.cycle(ORDERS)
         self._has_backlog = False
-        self._warn_at = 0.0  # by the monotonic clock
+        self._warn_at = 0.0
 
     def run(self) -> RoundResult:
         work = self._find_work()
@@ -87,7 +80,6 @@ class Rounds:
         return result
 
     def _find_work(self) -> Work:
-        """Read what is due, sorted for sending. This takes one statement, or two when a backlog begins."""
         order = next(self._orders)
         work = None if self._has_backlog else self._table.find_work(self._batch)
         if work is None or len(work.entries) == self._batch:
@@ -107,7 +99,9 @@ class Rounds:
         return fitting
 
     def _send_overtaken(self, accepted: Sequence[Entry]) -> None:
-        """Send the older calls of the accepted entries' debounce groups, which are postponed or in a backlog."""
+        """Send the older calls of the accepted entries' debounce groups. Orbit would run one that arrived after the
+        newer task's start.
+        """
         debounced = [entry for entry in accepted if entry.burst is not None and not entry.is_canceled]
         self._send_ahead(self._table.overtaken_by(debounced, OVERTAKEN_MAX))
 
@@ -121,7 +115,7 @@ class Rounds:
                 entries = entries[len(part) :]
 
     def _send(self, entries: Sequence[Entry]) -> dict[int, str]:
-        """Send the entries in one request and record the answers. Return the statuses of those that were tried."""
+        """Send the entries in one request, and return the statuses of those that were tried."""
         reasons = self._commands.reasons_of([entry for entry in entries if entry.is_canceled])
         rows = [self._row(entry, reasons.get(entry.id)) for entry in entries]
         statuses: dict[int, str] = {}

@@ -46,8 +46,6 @@ class Status(StrEnum):
 
 
 class Answer(NamedTuple):
-    """What became of one row. A call that is DONE has its `task_id`."""
-
     status: str
     task_id: str = ""
     code: str = ""
@@ -78,24 +76,19 @@ class Unsendable(Exception):
 
 
 class Position(NamedTuple):
-    """Where a row stands in its outbox."""
-
     outbox: str
     number: int
     written_at: int
 
     def precedes(self, other: Position | None) -> bool:
-        """Whether this row was written before the other, to the same outbox.
-
-        Numbers are used again after a restore of the project's database. Such a row is recognized by its later time.
-        """
+        """Whether this row was written before the other. A number that is reused after a restore has a later time."""
         if other is None or self.outbox != other.outbox:
             return False
         return self.number < other.number and self.written_at <= other.written_at + CLOCK_SKEW_US
 
 
 class Row(NamedTuple):
-    """One row to deliver. `request` and `payload` are stored JSON, which is sent as it is."""
+    """`request` and `payload` are stored JSON, which is sent as it is."""
 
     members: Mapping[str, object]
     request: str | None = None  # becomes the member `task`
@@ -103,7 +96,6 @@ class Row(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The most bytes that it takes in a request."""
         return len((self.request or self.payload or "").encode()) + len(json.dumps(self.members)) + 64
 
 
@@ -142,8 +134,7 @@ def _queue_member(request: str) -> tuple[str, int, int]:
 def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
     """Return how much of its wait a debounced call has left after `outbox_ms` in an outbox.
 
-    Even a call whose wait has passed waits briefly, because a relay may have sent it just ahead of a newer call that
-    should replace it. That brief wait takes at most half of the time until the call expires.
+    It always waits briefly, because a relay may have sent it just ahead of a newer call that should replace it.
     """
     shortest_ms = min(wait_ms, LATE_WAIT_MS)
     if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:

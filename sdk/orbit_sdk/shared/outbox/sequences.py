@@ -1,11 +1,9 @@
-"""Decides which entries of a sequence the relay sends, so that Orbit accepts them in the order of their IDs.
+"""Sends the entries of a sequence so that Orbit accepts them in the order of their IDs.
 
-A request always begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts its items in order,
-and none after one that it refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need
-no lock.
+A request begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts none after one that it
+refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need no lock.
 
-Each unsent entry of a sequence has a row in `PLACE_TABLE`, its *place*, with the entry's ID and a *digest* that
-identifies the sequence.
+Each unsent entry has a row, its *place*, with a *digest* that identifies its sequence.
 """
 
 from collections import Counter, defaultdict
@@ -22,22 +20,17 @@ _INDEX = "orbit_outbox_by_sequence"
 
 
 class _Place(NamedTuple):
-    """The state of the unsent entry that a place lists."""
-
     id: int
     state: str
     queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
-    # An atomic task has enqueued the call in an `on_commit` callback, and the entry was written before the commit. It
-    # is dated in the future until the earlier callbacks have run, so it can become due at any moment.
+    # An atomic task's `on_commit` callback will make the call. Until then the entry is dated in the future.
     awaits_callback: bool
 
     def can_go_with(self, first: _Place) -> bool:
-        """Return whether the entry can be sent in one request with the first entry of its sequence.
-
-        Both must have the same queue. Orbit treats an item of a deleted queue as permanently refused, and continues
-        with the later items. Relays send that item again, however, so it would arrive out of order.
+        """Return whether one request can have both entries. Orbit continues after an item of a deleted queue, but
+        relays send that item again, so it would arrive out of order.
         """
         return self.is_due and self.queue_hash == first.queue_hash
 
@@ -46,7 +39,7 @@ class Sequences:
     def __init__(self, table: OutboxTable) -> None:
         self._table = table
         self._cancel_waits = CancelWaits(table)
-        self._digests: dict[int, str] = {}  # the sequence of each entry in the batch that has one, by entry ID
+        self._digests: dict[int, str] = {}  # by entry ID
         self._stopped_at: dict[str, int] = {}  # the ID of the first entry that stays pending, by digest
 
     def begin_batch(self) -> None:
@@ -66,19 +59,18 @@ class Sequences:
         entries |= {entry.id: entry for entry in self._table.still_pending(unread)}
         fitting = self._table.first_that_fit([entries[entry_id] for entry_id in ids if entry_id in entries])
         sendable = self._cancel_waits.sendable(fitting)
-        # An entry that has dropped out would leave a gap in its sequence, so the later entries must not go either.
+        # An entry that has dropped out would leave a gap in its sequence.
         for entry_id in set(ids) - {entry.id for entry in sendable}:
             self.stop_at(entry_id)
         return [entry for entry in sendable if not self.must_wait(entry.id)]
 
     def stop_at(self, entry_id: int) -> None:
-        """Note that an entry of the batch stays pending, so that the later ones of its sequence must wait."""
         digest = self._digests.get(entry_id)
         if digest is not None:
             self._stopped_at[digest] = min(entry_id, self._stopped_at.get(digest, entry_id))
 
     def must_wait(self, entry_id: int) -> bool:
-        """Whether an earlier entry of its sequence stays pending. It is then not sent, and gets no backoff."""
+        """Whether an earlier entry of its sequence stays pending."""
         digest = self._digests.get(entry_id, "")
         return digest in self._stopped_at and entry_id > self._stopped_at[digest]
 
@@ -88,17 +80,14 @@ class Sequences:
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
     def _digests_of(self, batch: Sequence[Entry]) -> dict[int, str]:
-        """An entry that has lost its place has been sent by another relay, so sending it again changes nothing."""
+        """Read the sequences. An entry without a place was sent by another relay, so a repeat changes nothing."""
         ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
         if not ids:
             return {}
         return dict(self._table.execute(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
     def _in_order(self, batch: Sequence[Entry]) -> Iterator[int]:
-        """Yield the IDs to send, with each sequence's entries replaced by its oldest ones.
-
-        If a sequence's first entry cannot be sent, its entries are postponed, so that they do not fill later batches.
-        """
+        """Yield the IDs to send. A sequence that cannot be sent is postponed, or it would fill later batches."""
         entries_per_sequence = Counter(self._digests.values())
         oldest = self._oldest(entries_per_sequence)
         replacements = {digest: _sendable_together(places) for digest, places in oldest.items()}
@@ -128,8 +117,8 @@ class Sequences:
             for digest in limits:
                 unsent = [places[entry_id] for entry_id in ids_by_digest[digest] if entry_id in places]
                 oldest[digest] = [place for place in unsent if place.state == "PENDING"]
-            # Some places belong to sent or refused entries, so too few may remain. The next read begins at the start
-            # again, because a transaction may have committed lower IDs meanwhile.
+            # Some places belong to sent or refused entries. The next read begins at the start, because lower IDs may
+            # have committed meanwhile.
             limits = {
                 digest: limit * 4
                 for digest, limit in limits.items()

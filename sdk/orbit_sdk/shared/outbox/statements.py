@@ -9,24 +9,24 @@ from .characters import with_storable_text
 
 ENTRY_TABLE = "orbit_outbox_outboxentry"
 COMMAND_TABLE = "orbit_outbox_outboxcommand"
-TAG_TABLE = "orbit_outbox_outboxtag"  # a row for each tag of an entry
-PLACE_TABLE = "orbit_outbox_outboxplace"  # a row for each unsent entry of a sequence
+TAG_TABLE = "orbit_outbox_outboxtag"
+PLACE_TABLE = "orbit_outbox_outboxplace"
 
 Changes = dict[str, Any]  # the new values of one entry, by column
 
 
 def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
-    """Apply the changes, by entry ID, in one statement. Only entries that meet the condition `guard` change.
+    """Apply the changes to the entries that meet the condition `guard`.
 
-    The statement skips locked entries, which are then updated one by one. If it waited for one entry while it had
-    locked others, it could deadlock with a transaction of the project that cancels several tasks.
+    Locked entries are skipped and then updated one by one. Waiting for one while holding others could deadlock with a
+    transaction that cancels several tasks.
     """
     if not changes:
         return
     updated = _update_without_message(database, changes, guard)
     if updated < len(changes):
         updated += _update(database, changes, guard)
-    # The update of a single entry waits for its lock, so only an update of several can have skipped a locked one.
+    # The update of a single entry waits for its lock.
     if updated != len(changes) and len(changes) != 1:
         _update_one_by_one(database, changes, guard)
 
@@ -41,7 +41,7 @@ def _update_one_by_one(database: Any, changes: Mapping[int, Changes], guard: str
 
 
 def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
-    """Delete the table's rows with these IDs, of which there is at least one, and return how many there were."""
+    """Delete at least one row, and return how many there were."""
     table = by_index(database, "PRIMARY", name)
     if database.vendor == "mysql":
         # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
@@ -55,10 +55,7 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
 
 
 def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
-    """Delete the rows that list these entries under their tags and sequences. `entry_ids` must not be empty.
-
-    Each table is read only if an entry needs it, because the relay may have no grant on that of an unused feature.
-    """
+    """Delete the tags and places of at least one entry. The relay may have no grant on an unused feature's table."""
     requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
         for member, table, column in (("tags", TAG_TABLE, "entry_id"), ("sequence_key", PLACE_TABLE, "id")):
@@ -84,10 +81,7 @@ def member_of(request: str, name: str) -> object:
 
 
 def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
-    """Return the table for a FROM clause, with a hint to use this index.
-
-    PostgreSQL has no hints. On SQLite, NOT INDEXED leaves only the primary key to search by.
-    """
+    """Return the table with a hint for this index. On SQLite, NOT INDEXED leaves only the primary key."""
     if database.vendor not in ("mysql", "sqlite"):
         return table
     if database.vendor == "mysql":
@@ -96,10 +90,8 @@ def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
 
 
 def _update_without_message(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
-    """Take a shortcut for a batch that was all sent, on MariaDB and MySQL. Return how many entries it has updated.
-
-    MariaDB needs a temporary table on disk for a join that sets a TEXT column, such as `error_message`. So this updates
-    the entries whose message is already empty, and leaves that column out.
+    """Update the sent entries whose message is already empty, and return how many. MariaDB needs a temporary table on
+    disk for a join that sets a TEXT column.
     """
     all_are_sent = all(change.get("state") == "SENT" for change in changes.values())
     if database.vendor != "mysql" or len(changes) <= 1 or not all_are_sent:
@@ -112,7 +104,6 @@ def _update_without_message(database: Any, changes: Mapping[int, Changes], guard
 
 
 def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
-    """Apply the changes to the entries that meet `guard`, and return how many. Of several, skip the locked ones."""
     assignments, values = _assignments(changes)
     # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
     table = by_index(database, "PRIMARY")

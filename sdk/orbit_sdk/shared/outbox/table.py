@@ -1,9 +1,8 @@
-"""Runs the relay's SQL on the outbox.
+"""Runs the relay's SQL on the outbox. Building it with the ORM would take several times longer than running it.
 
-The statements are plain SQL, because building them with the ORM takes several times longer than running them. They must
-also stay fast in a sudden backlog. The databases' statistics usually say that nothing is pending, so their planners
-would scan or sort all of it. MySQL and SQLite therefore get index hints. PostgreSQL has none, so values are hidden from
-its planner in subqueries such as `(SELECT 'PENDING')`. Its reads also skip dead rows (`shared/bookmarks.py`).
+The statistics usually say that nothing is pending, so planners would scan or sort all of a sudden backlog. MySQL and
+SQLite therefore get index hints. On PostgreSQL, subqueries such as `(SELECT 'PENDING')` hide values from the planner,
+and a *bookmark* skips dead rows.
 """
 
 import hashlib
@@ -17,16 +16,14 @@ from . import old_rows, statements
 from .rows import BODY_BYTES_MAX, ROW_BYTES
 from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
 
-BEFORE_ALL_KEYS = -1  # lower than every `fairness_hash`, so a search after it begins at the start
+BEFORE_ALL_KEYS = -1
 SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # A full batch of such requests is read at once, and a larger one on demand.
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
-# MySQL may choose between these two indexes. The first is by due time, and is better if most pending entries are
-# postponed. The second is by destination and priority, and is better if most belong to another destination.
+# The first is better if most pending entries are postponed, and the second if most have another destination.
 _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
-# Makes PostgreSQL read `orbit_outbox_due`, the index by due time. The other indexes include the destination, and
-# COALESCE keeps the planner from using that column.
+# COALESCE makes PostgreSQL read `orbit_outbox_due`, the only index without the destination.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM {COMMAND_TABLE} WHERE {_PENDING_AND_DUE}"
 DUE_ERASURES = f"FROM {COMMAND_TABLE} WHERE state = 'DEFERRED' AND destination = %s AND next_attempt_at <= %s"
@@ -46,13 +43,11 @@ _ANY_DUE = " UNION ALL ".join(
 BY_PRIORITY = ("-priority", "next_attempt_at", "id")
 BY_AGE = ("next_attempt_at", "id")
 
-Order = tuple[str, ...]  # as for `order_by()`
+Order = tuple[str, ...]
 Timestamp = datetime | str | None  # as the database driver takes or returns it
 
 
 class Entry(NamedTuple):
-    """The columns of a pending entry that the relay needs."""
-
     id: int
     key: str
     request: str  # empty if it is large, until `first_that_fit` has read it
@@ -62,8 +57,8 @@ class Entry(NamedTuple):
     attempts: int
     burst: str | None
     traceparent: str | None
-    created_at: datetime  # as the database driver returns it
-    next_attempt_at: datetime  # likewise
+    created_at: datetime
+    next_attempt_at: datetime
     priority: int
     fairness_hash: int
 
@@ -73,24 +68,18 @@ class Entry(NamedTuple):
 
     @property
     def number(self) -> int:
-        """Its position among the calls of the outbox."""
         return self.position or self.id
 
 
 class Work(NamedTuple):
-    """What one read has found due: the entries to send, and flags for the other steps of a round."""
-
     entries: list[Entry]
-    has_commands: bool  # A command is due. It counts even if its entry is due and must be sent first.
-    has_keys: bool  # There is a backlog, and its entries differ in their queues or fairness keys.
+    has_commands: bool  # even if its entry must be sent first
+    has_keys: bool  # The backlog's entries differ in their queues or fairness keys.
     has_erasures: bool
 
 
 class OutboxTable:
-    """The entries and commands of one database and destination.
-
-    `connection` returns Django's connection for the current thread, and `now` the time as the project stores it.
-    """
+    """The rows of one database and destination. `now` returns the time as the project stores it."""
 
     def __init__(self, connection: Callable[[], Any], destination: str, now: Callable[[], datetime]) -> None:
         self._connection = connection
@@ -109,13 +98,13 @@ class OutboxTable:
         return hashlib.sha256(f"{name}\n{self.destination}".encode()).hexdigest()[:32]
 
     def may_have_work_within(self, seconds: float) -> bool:
-        """Return whether anything may be due within `seconds`. PostgreSQL plans this much faster than `find_work`."""
-        if self.bookmarks.has_old_snapshot:  # The query would read the dead rows, so assume that there is work.
+        """Check cheaply for work. PostgreSQL plans this much faster than `find_work`."""
+        if self.bookmarks.has_old_snapshot:  # The query would read the dead rows.
             return True
         return bool(self._rows(_ANY_DUE, [self.destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
-        """Read the `limit` oldest due entries, and return them unsorted. A poll of an idle outbox needs only this."""
+        """Read the oldest due entries, unsorted."""
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
         after_bookmark = self._after_bookmark()
         if after_bookmark:  # Only the index `orbit_outbox_due` can begin a read at the bookmark.
@@ -131,7 +120,6 @@ class OutboxTable:
         elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
             pending = _PENDING_BY_AGE + self._after_bookmark()
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
-        # The backlog has several queues or keys if its lowest hash is below its highest.
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
             f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
@@ -158,8 +146,7 @@ class OutboxTable:
     def _work_statement(self, source: str, keys_differ: str) -> str:
         flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures"
         entries = f"(SELECT {self._entry_columns()}, {flags} FROM {source})"
-        # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
-        # because MariaDB would store that subquery in a temporary table on disk.
+        # SQLite needs a subquery here, which MariaDB would store in a temporary table on disk.
         if self.connection.vendor == "sqlite":
             entries = f"SELECT * FROM {entries}"
         commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
@@ -184,7 +171,7 @@ class OutboxTable:
         return [Entry._make(row) for state, *row in rows if state == "PENDING"]
 
     def overtaken_by(self, debounced: Sequence[Entry], limit: int) -> list[int]:
-        """Return the IDs of up to `limit` pending entries of each debounce group that are older than these entries."""
+        """Return up to `limit` older pending entries of each of these entries' debounce groups."""
         newest = {entry.burst: entry for entry in sorted(debounced, key=lambda entry: entry.number)}
         if not newest:
             return []
@@ -223,7 +210,7 @@ class OutboxTable:
         return [entry._replace(request=requests.get(entry.id, entry.request)) for entry in chosen]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
-        """Return the ID and the fairness hash of pending entries with a hash above `after`, and whether each is due."""
+        """Return (ID, fairness hash, whether it is due) for pending entries with a hash above `after`."""
         statement = (
             f"SELECT id, fairness_hash, next_attempt_at <= %s {self._keys_after()}"
             f" ORDER BY fairness_hash, next_attempt_at, id {self._limit_clause(limit)}"
@@ -235,9 +222,8 @@ class OutboxTable:
         statements.update_where(self.connection, changes, "state = 'PENDING'")
 
     def record_outcomes(self, changes: Mapping[int, Changes], *, tombstones: Collection[int]) -> None:
-        """Set columns, by entry ID, in those of the entries that are still pending.
-
-        An entry that was canceled during the request stays pending, because only its tombstone's answer is final.
+        """Update the pending entries. One that was canceled meanwhile stays pending: only its tombstone's answer is
+        final.
         """
         now = {"updated_at": self.timestamp()}
         calls = {entry_id: new | now for entry_id, new in changes.items() if entry_id not in tombstones}
@@ -246,7 +232,6 @@ class OutboxTable:
         statements.update_where(self.connection, canceled, "state = 'PENDING'")
 
     def delete(self, ids: Sequence[int]) -> int:
-        """Delete the entries, of which there is at least one, and return how many rows were deleted."""
         statements.delete_tags_and_places(self.connection, ids)
         return statements.delete(self.connection, ids)
 
@@ -271,10 +256,6 @@ class OutboxTable:
         return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
 
     def _in_backlog(self) -> str:
-        """Return the condition for a destination's pending entries.
-
-        Its values are hidden from PostgreSQL's planner, which would expect few entries and sort them all.
-        """
         if self.connection.vendor == "postgresql":
             # `state <> 'SENT'` is redundant, but the planner uses the partial indexes only if it sees their condition.
             pending = "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
@@ -282,18 +263,11 @@ class OutboxTable:
         return "state = 'PENDING' AND destination = %s"
 
     def _after_bookmark(self) -> str:
-        """Return a further condition that skips dead rows, or an empty string if there is no bookmark.
-
-        The value is in a subquery, because with a plain value PostgreSQL would expect few rows, and sort them.
-        """
         start = self.bookmarks.place("pending", self._find_bookmark)
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Return the due time at which the pending entries begin.
-
-        It ignores `previous`, because the project's transactions can take any time to commit an entry before it.
-        """
+        """Return the first due time of a pending entry. A slow transaction may commit one before `previous`."""
         first = (
             f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         )
@@ -302,7 +276,7 @@ class OutboxTable:
         return str(start)
 
     def _limit_clause(self, limit: int) -> str:
-        """Return a LIMIT clause. If a subquery hides it, PostgreSQL assumes a tenth of the rows and avoids a sort."""
+        """Return a LIMIT clause. If a subquery hides it, PostgreSQL avoids a sort."""
         return f"LIMIT (SELECT {limit:d})" if self.connection.vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:

@@ -1,12 +1,11 @@
-"""Recognizes a refusal whose cause is that the server or the relay does not know a field or a request.
+"""Recognizes a refusal by a server or relay that does not know a field or a request.
 
-A project's code can be deployed before its server is upgraded. An entry or command that needs the upgrade stays
-pending, and a relay tries it again as after any temporary error. It is never sent in a weaker form.
+A project can be deployed before its server is upgraded. Such a row stays pending, and is never sent in a weaker form.
 """
 
-CODE = "TOO_OLD"  # the error code of an entry or command that waits for an upgrade
+CODE = "TOO_OLD"
 UNKNOWN_FIELD = "is not a known field"
-# A part of each refusal's message, by its error code. Neither can change, because released servers produce them.
+# Released servers produce these texts, so they cannot change.
 _REFUSALS = {"INVALID_ARGUMENT": UNKNOWN_FIELD, "NOT_FOUND": "no such path"}
 
 

@@ -21,8 +21,6 @@ Payload = dict[str, dict[str, Any]]
 
 
 class CancelRequest(NamedTuple):
-    """What Orbit is asked to do with one task."""
-
     reason: str | None
     scope: str = "TASK"
     defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
@@ -32,7 +30,6 @@ class CancelRequest(NamedTuple):
     tags: tuple[str, ...] = ()
 
     def combined_with(self, later: CancelRequest) -> CancelRequest:
-        """Return one request that covers both cancels. It has the reason of the first."""
         both = (self, later)
         means_task = any(not request.calls and not request.tags for request in both)
         return self._replace(
@@ -44,15 +41,14 @@ class CancelRequest(NamedTuple):
 
 
 class CancelAnswer(NamedTuple):
-    """Orbit's answer to one CancelRequest. If all fields are None, the cancel has been delivered."""
+    """If all fields are None, the cancel has been delivered."""
 
-    refusal: str | None = None  # why the cancel, or a part of it, was refused
+    refusal: str | None = None
     pending: str | None = None  # DEFERRED or UNFINISHED, if it has to be sent again
     refusal_code: str | None = None  # the refusal's error code, unless it is FAILED_PRECONDITION
 
 
 def payload_of(reason: str | None, **members: str | bool) -> Payload:
-    """Return the payload of the cancel of a tree. Members that are false are left out."""
     return {"tree": {"reason": reason, **{name: value for name, value in members.items() if value}}}
 
 
@@ -75,7 +71,6 @@ def _acceptable(reason: str | None) -> str | None:
 
 
 def reason_in(payload: str) -> str | None:
-    """Return the reason of a stored cancel, or None if it has none that this release can read."""
     return None if unknown_part(payload) else request_of("", payload).reason
 
 
@@ -84,7 +79,6 @@ def is_tree(payload: str) -> bool:
 
 
 def unknown_part(payload: str) -> str | None:
-    """Return the first member or scope of a cancel's payload that this release does not know, if there is one."""
     if not payload.startswith("{"):
         return None
     members: Payload = json.loads(payload)

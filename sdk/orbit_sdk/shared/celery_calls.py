@@ -6,7 +6,7 @@ is never decoded, because it may be a pickle.
 
 import json
 from collections import UserList
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 VERSION = "celery"  # of the handler of every Celery task
@@ -14,6 +14,8 @@ REPRS = ("argsrepr", "kwargsrepr")
 # The admin sites look for these texts in SQL, so that a search cannot match hidden arguments. Every Celery payload has
 # the first, and one that hides nothing has the second too.
 MESSAGE_MARK, SHOWN_MARK = '"celery":{"reference":"', '"hidden":false,"headers":{'
+_CONTAINERS = (dict, list, tuple, set, frozenset, UserList)
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
 class CeleryCall(NamedTuple):
@@ -65,32 +67,38 @@ def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
         return True
     # A repr may escape an apostrophe.
     descriptions = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
-    parts = parts_of([document["args"], document.get("kwargs")])
-    return any(str(part) not in descriptions for part in parts if not isinstance(part, dict | list))
+    containers = _containers_in([document["args"], document.get("kwargs")])
+    parts = (part for container in containers for part in _parts_of(container))
+    return any(str(part) not in descriptions for part in parts if not isinstance(part, _CONTAINERS))
 
 
 def has_hiding_signature(value: object) -> bool:
-    return any(signature["options"].get(name) is not None for signature in signatures_in(value) for name in REPRS)
+    return any(map(is_hiding, signatures_in(value)))
+
+
+def is_hiding(signature: dict[str, Any]) -> bool:
+    return any(signature["options"].get(name) is not None for name in REPRS)
 
 
 def signatures_in(value: object) -> Iterator[dict[str, Any]]:
     """Yield the calls that a message carries for later: its chain, chord and callbacks, or signatures as arguments."""
-    for part in parts_of(value):
+    for part in _containers_in([value]):
         if isinstance(part, dict) and isinstance(part.get("task"), str) and isinstance(part.get("options"), dict):
             yield part
 
 
-def parts_of(value: object) -> Iterator[object]:
-    # A value that is sent as a pickle can contain itself.
-    pending, seen = [value], set()
+def _containers_in(outermost: Iterable[object]) -> Iterator[Iterable[object]]:
+    """Yield each container once, because a value that is sent as a pickle can contain itself."""
+    pending, seen = [outermost], set()
     while pending:
-        part = pending.pop()
-        if isinstance(part, dict | list | tuple | set | frozenset | UserList):
-            if id(part) in seen:
-                continue
-            seen.add(id(part))
-            if isinstance(part, dict):
-                pending += [*dict.keys(part), *dict.values(part)]
-            else:
-                pending += iter(part)
-        yield part
+        container = pending.pop()
+        if id(container) not in seen:
+            seen.add(id(container))
+            yield container
+            # The test for UserList, an abstract class, is slow, so the common types are ruled out first.
+            others = [part for part in _parts_of(container) if type(part) not in _SCALARS]
+            pending += [part for part in others if isinstance(part, _CONTAINERS)]
+
+
+def _parts_of(container: Iterable[object]) -> Iterable[object]:
+    return [*dict.keys(container), *dict.values(container)] if isinstance(container, dict) else container

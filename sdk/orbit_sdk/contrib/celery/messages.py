@@ -24,7 +24,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json as kombu_json
 
-from orbit_sdk.encoding.jsoncodec import InvalidJson, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.safe_text import printable
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.shared import celery_calls
@@ -161,10 +161,9 @@ def has_message(payload: dict[str, Any]) -> bool:
 
 
 def fits_orbit(value: object, bytes_max: int = PAYLOAD_BYTES_MAX) -> bool:
-    """Return whether Orbit would accept this JSON value, and give it back unchanged."""
+    """Return whether Orbit would accept this result of `json.loads`."""
     try:
-        text = encode_text(value, level=_ENVELOPE_LEVELS)
-        return len(text.encode()) <= bytes_max and as_text(decode(text)) == as_text(value)
+        return len(encode_text(value, level=_ENVELOPE_LEVELS).encode()) <= bytes_max
     except InvalidJson:
         return False
 

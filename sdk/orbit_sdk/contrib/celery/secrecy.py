@@ -19,7 +19,7 @@ from orbit_sdk.contrib.celery import published
 from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
 from orbit_sdk.contrib.celery.options import is_sensitive
 from orbit_sdk.contrib.celery.project import find_task
-from orbit_sdk.shared.celery_calls import REPRS, has_hiding_signature, signatures_in
+from orbit_sdk.shared.celery_calls import REPRS, is_hiding, signatures_in
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
@@ -34,15 +34,15 @@ def classified(app: Celery, message: Message) -> Message:
     message is too. A retry, or a replacement from `Task.replace()`, inherits the secrecy of the task that sends it.
     """
     body = _body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
-    arguments, later_steps = body[:2], body[2:]
+    signature_arguments, later_steps = list(signatures_in(body[:2])), list(signatures_in(body[2:]))
     continued_request = _continued_request(message)
     inherited_secrecy = (continued_request.get("properties") or {}).get(SECRECY)
-    task_names = {message.task_name, *(signature["task"] for signature in signatures_in(body))}
+    task_names = {message.task_name, *(signature["task"] for signature in signature_arguments + later_steps)}
     tasks = (find_task(app, name) for name in task_names)
     if inherited_secrecy == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
         return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
     # One of the arguments is itself a signature with hidden arguments, which Celery's reprs would show in full.
-    if has_hiding_signature(arguments):
+    if any(map(is_hiding, signature_arguments)):
         return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
     if _has_own_reprs(app, message, body):
         return _marked(message, Secrecy.HIDDEN, {})
@@ -50,7 +50,7 @@ def classified(app: Celery, message: Message) -> Message:
     if inherited_secrecy:
         return _marked(message, Secrecy.HIDDEN, {name: continued_request.get(name) for name in REPRS})
     # A later task of the chain or chord hides its arguments. The reprs do not describe that task, so they can stay.
-    if has_hiding_signature(later_steps):
+    if any(map(is_hiding, later_steps)):
         return _marked(message, Secrecy.HIDDEN, {})
     return message
 

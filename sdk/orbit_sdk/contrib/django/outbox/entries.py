@@ -407,9 +407,11 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
 
 def encode_request(task: SubmitTask) -> str:
     try:
-        if len(encode_text(task.payload).encode()) > PAYLOAD_BYTES_MAX:
+        request = encode_text(task.members())
+        may_be_too_large = len(request.encode()) > PAYLOAD_BYTES_MAX
+        if may_be_too_large and len(encode_text(task.payload).encode()) > PAYLOAD_BYTES_MAX:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
-        return encode_text(task.members())
+        return request
     except InvalidJson as error:
         place = invalid_value_path({"payload": task.payload})
         raise InvalidRequest("task", f"{place}: {error}" if place else str(error)) from None

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from itertools import batched
 from typing import Any
 
 from celery.app.defaults import DEFAULTS
@@ -24,7 +25,8 @@ from orbit_sdk.contrib.celery.models import Delivery, State, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
 from orbit_sdk.contrib.celery.tenants import visible
 from orbit_sdk.contrib.django.heartbeat_files import HeartbeatFile
-from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.worker.outcomes import Fail
@@ -32,6 +34,7 @@ from orbit_sdk.worker.outcomes import Fail
 _log = logging.getLogger("orbit_sdk.celery")
 _MASK = "********"
 SILENCE_SECONDS_MAX = 15.0  # A worker without a heartbeat for this long is no longer listed.
+CALLS_PER_QUERY = 200
 _TIMER_PRIORITY = 6  # Celery reports this for every scheduled task.
 
 
@@ -85,19 +88,25 @@ def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
 
 def calls(found: Iterable[Delivery]) -> Iterator[Call]:
     """Yield each delivery with its message, read from the outbox or else from Orbit. Skip the unreadable ones."""
-    for delivery in found:
-        entry = entries.find(delivery.reference)
-        if entry is not None:
-            submission = decode(entry.request)
-            payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
-        else:
-            # The delivery may not have the task's ID yet. Orbit can then find the task by its reference.
-            task = orbit_backend().client.get_task(delivery.task_id or delivery.reference)
-            payload, is_sensitive = task.payload, task.sensitive
-        try:
-            yield Call(delivery, deliveries.message_of(delivery, payload), is_sensitive)
-        except Fail as failure:  # No valid message is left, as when a sensitive task's payload was erased.
-            _log.warning("Task %s cannot be inspected: %s", delivery.task_id or delivery.reference, failure)
+    for part in batched(found, CALLS_PER_QUERY, strict=False):
+        submissions = _submissions_of(part)
+        for delivery in part:
+            if submission := submissions.get(delivery.reference):
+                payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
+            else:
+                task = orbit_backend().client.get_task(delivery.task_id or delivery.reference)
+                payload, is_sensitive = task.payload, task.sensitive
+            try:
+                yield Call(delivery, deliveries.message_of(delivery, payload), is_sensitive)
+            except Fail as failure:  # No valid message is left, as when a sensitive task's payload was erased.
+                _log.warning("Task %s cannot be inspected: %s", delivery.task_id or delivery.reference, failure)
+
+
+def _submissions_of(part: Iterable[Delivery]) -> dict[str, dict[str, Any]]:
+    """Return the submissions that are still in the outbox, by reference."""
+    found = cancels.find_entries([delivery.reference for delivery in part])
+    rows = OutboxEntry.objects.using(entries.database()).filter(pk__in=[entry.pk for entry in found.values()])
+    return {reference_of(key): decode(request) for key, request in rows.values_list("key", "request")}
 
 
 def _running(node: Node) -> QuerySet[Delivery]:

@@ -1,10 +1,11 @@
 """Makes the broker `orbit://` known to Celery. This needs no Django, and does not affect other brokers."""
 
-from functools import cache
+from collections.abc import Callable
+from functools import cache, wraps
 from typing import Any, NoReturn
 
 import click
-from celery import Celery, signals
+from celery import Celery, group, signals
 from celery.app.backends import BACKEND_ALIASES
 from celery.app.control import Control
 from celery.bootsteps import Blueprint
@@ -34,6 +35,8 @@ def install() -> None:
     internals.remember_declared("orbit")
     internals.choose_worker_class(_worker_for)
     published.watch()
+    # A workflow's transaction must surround the last batch, so its wrapper is added second.
+    group.apply_async = _in_batches(group.apply_async)
     workflow_ids.install()
     signals.worker_init.connect(_refuse_other_worker)
     signals.beat_init.connect(_prepare_beat)
@@ -47,6 +50,22 @@ def control_for(app: Celery) -> Control:
 def refuse_result_backend(**options: object) -> NoReturn:
     """Raise Unsupported. Celery calls this in place of a class if `result_backend` is `orbit://`."""
     raise unsupported(f"the result_backend {SCHEME}://", BACKEND_ADVICE)
+
+
+def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(apply_async)
+    def send(members: group, *args: Any, **options: Any) -> Any:
+        if not uses_orbit(members.app) or members.app.conf.task_always_eager:
+            return apply_async(members, *args, **options)
+        from orbit_sdk.contrib.celery.project import require_django
+
+        require_django()
+        from orbit_sdk.contrib.celery import sending
+
+        with sending.batching_members():
+            return apply_async(members, *args, **options)
+
+    return send
 
 
 def _prepare_beat(sender: Any, **kwargs: object) -> None:

@@ -1,15 +1,18 @@
 """Turns a Celery message into a submission, and writes it to the outbox together with its delivery."""
 
 import json
+import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
+from itertools import batched, groupby
 
 from celery import Celery
-from django.db import transaction
+from django.db import Error as DatabaseError
+from django.db import connections, transaction
 
 from orbit_sdk.contrib.celery import beat, origins, statements, tenants, workflow_ids
 from orbit_sdk.contrib.celery.errors import unsupported
@@ -25,13 +28,16 @@ from orbit_sdk.contrib.celery.transactions import note_sent
 from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
-# The follower first checks a delivery after this time.
-FIRST_CHECK_SECONDS = 60.0
+_log = logging.getLogger("orbit_sdk.celery")
+FIRST_CHECK_SECONDS = 60.0  # until a delivery is first compared with its task
+BATCH_MAX = 100  # deliveries in one statement
+BATCH_SECONDS = 0.1  # between two writes of a group's members
 
 
 @dataclass(frozen=True)
@@ -46,8 +52,54 @@ class Outgoing:
     def due_at(self) -> float:
         return time.time() if self.task.available_at is None else self.task.available_at.timestamp()
 
+    @cached_property
+    def fits_payload(self) -> bool:
+        return fits_orbit(self.task.payload)
 
-_defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold", default=lambda outgoing: False)
+    @property
+    def needs_copy(self) -> bool:
+        """Whether Orbit may lack the message, so that the delivery must store it.
+
+        A joined task has another call's payload, a sensitive payload is erased, and a large one becomes a summary.
+        """
+        return self.task.unique_key is not None or bool(self.task.sensitive) or not self.fits_payload
+
+    @property
+    def is_batchable(self) -> bool:
+        return not self.needs_copy and not is_workflow_key(self.key)
+
+
+class _GroupBatch:
+    """Collects the members of a group while it is sent, and writes them in the order of their calls.
+
+    A group's generator is the project's code, which can be slow, open a transaction, or send a task and wait for it.
+    """
+
+    def __init__(self) -> None:
+        self._blocks = _open_blocks()
+        self._pending: list[Outgoing] = []
+        self._write_at = time.monotonic() + BATCH_SECONDS
+
+    @property
+    def is_usable(self) -> bool:
+        """False in a block that was opened after the group's call, whose rollback must not undo earlier members."""
+        return _open_blocks() == self._blocks
+
+    def add(self, outgoing: Outgoing) -> None:
+        self._pending.append(outgoing)
+        may_wait = outgoing.message.headers.get("group") and outgoing.is_batchable
+        if not may_wait or time.monotonic() >= self._write_at:
+            self.flush()
+
+    def flush(self) -> None:
+        pending, self._pending = self._pending, []
+        if pending:
+            _write_with_retries(pending)
+        self._write_at = time.monotonic() + BATCH_SECONDS
+
+
+_defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_defer", default=lambda outgoing: False)
+_batch: ContextVar[_GroupBatch | None] = ContextVar("orbit_celery_batch", default=None)
 
 
 def send(message: Message, queue: str) -> None:
@@ -59,62 +111,105 @@ def send(message: Message, queue: str) -> None:
     is_deferred = defer(outgoing)
     if is_deferred:
         return
-    first_try = partial(write, outgoing)
-    later_try = partial(_write_if_missing, outgoing)
-    write_with_retries = partial(beat.retrying, first_try, later_try)
     with masking_errors_of(outgoing.message):
-        outside_event_loop(write_with_retries)
+        if batch := _usable_batch():
+            batch.add(outgoing)
+        else:
+            _write_with_retries([outgoing])
 
 
 @contextmanager
-def holding(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
+def intercepted_by(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
     """Offer each message that the block sends to `defer`. If that returns True, the caller must `write` it later."""
-    reset_token = _defer.set(defer)
-    try:
+    with _defer.set(defer):
         yield
-    finally:
-        _defer.reset(reset_token)
 
 
-def write(outgoing: Outgoing) -> None:
-    """Insert the message's delivery and its outbox entry, in one transaction."""
-    submission, reference = outgoing.task, reference_of(outgoing.key)
-    # No attempt runs for a call that joins a task, so the follower checks its delivery at once.
-    may_join = submission.unique_key is not None
-    delivery = Delivery(
-        reference=reference,
+@contextmanager
+def batching_members() -> Iterator[None]:
+    """Write the members of the group that the block sends with a few statements, instead of a transaction for each."""
+    if outer := _usable_batch():
+        outer.flush()
+    batch = _GroupBatch()
+    try:
+        with _batch.set(batch):
+            yield
+    except Exception:
+        try:
+            batch.flush()  # Celery has announced these members as sent.
+        except DatabaseError as error:  # The first error may have broken the transaction, and the caller needs it.
+            _log.warning("The members of a group that precede an error cannot be sent: %s", error)
+        raise
+    batch.flush()
+
+
+def _usable_batch() -> _GroupBatch | None:
+    batch = _batch.get()
+    return batch if batch is not None and batch.is_usable else None
+
+
+def _open_blocks() -> list[object]:
+    return open_blocks(connections[entries.database()])
+
+
+def _write_with_retries(messages: Sequence[Outgoing]) -> None:
+    def write_if_missing() -> None:
+        # The first try may have committed before its connection was lost.
+        if entries.find(reference_of(messages[0].key)) is None:
+            write(messages)
+
+    outside_event_loop(partial(beat.retrying, partial(write, messages), write_if_missing))
+
+
+def write(messages: Sequence[Outgoing]) -> None:
+    """Insert the deliveries and the outbox entries of the messages, in one transaction."""
+    with transaction.atomic(using=entries.database(), savepoint=False):
+        for is_batchable, similar in groupby(messages, key=lambda outgoing: outgoing.is_batchable):
+            for part in batched(similar, BATCH_MAX if is_batchable else 1, strict=False):
+                if len(part) == 1:
+                    _insert_one(part[0])
+                else:
+                    _insert_many(part)
+
+
+def _insert_one(outgoing: Outgoing) -> None:
+    submission, delivery, backend = outgoing.task, _delivery_for(outgoing), orbit_backend().alias
+    if not outgoing.fits_payload:
+        submission = replace(submission, payload=outgoing.message.as_summary(delivery.reference))
+    if is_workflow_key(outgoing.key):
+        _, is_new = entries.get_or_add(outgoing.key, submission, backend=backend)
+        if not is_new:  # An earlier attempt of the workflow has sent it.
+            return
+        # The first delivery may have outlasted its pruned entry.
+        Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
+    else:
+        statements.insert([delivery])
+        batches.add_new(outgoing.key, submission, backend=backend)
+    note_sent(outgoing.message.id)
+
+
+def _insert_many(messages: Sequence[Outgoing]) -> None:
+    statements.insert([_delivery_for(outgoing) for outgoing in messages])
+    new_entries = [batches.new_entry(outgoing.key, outgoing.task) for outgoing in messages]
+    batches.add_many(new_entries, other_forms=lambda index: (), backend=orbit_backend().alias)
+    for outgoing in messages:
+        note_sent(outgoing.message.id)
+
+
+def _delivery_for(outgoing: Outgoing) -> Delivery:
+    # No attempt runs for a call that joins a task, so its delivery is checked at once.
+    may_join = outgoing.task.unique_key is not None
+    return Delivery(
+        reference=reference_of(outgoing.key),
         id_digest=reference_of(outgoing.message.id),
-        queue=submission.queue,
+        queue=outgoing.task.queue,
+        message=json.dumps(outgoing.task.payload) if outgoing.needs_copy else None,
         origin_at=origins.current(),
         tenant=origins.tenant_for(outgoing.message.tenant),
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
     )
-    fits = fits_orbit(submission.payload)
-    # The delivery keeps a copy of the message if Orbit may lack it: a joined task has another call's payload, a
-    # sensitive payload is erased, and one that does not fit is replaced with a summary.
-    if may_join or submission.sensitive or not fits:
-        delivery.message = json.dumps(submission.payload)
-    if not fits:
-        submission = replace(submission, payload=outgoing.message.as_summary(reference))
-    with transaction.atomic(using=entries.database(), savepoint=False):
-        if is_workflow_key(outgoing.key):
-            _, is_new = entries.get_or_add(outgoing.key, submission, backend=orbit_backend().alias)
-            if not is_new:  # An earlier attempt of the workflow has sent it.
-                return
-            # The first delivery may have outlasted its pruned entry.
-            Delivery.objects.using(entries.database()).bulk_create([delivery], ignore_conflicts=True)
-        else:
-            statements.insert(delivery)
-            batches.add_new(outgoing.key, submission, backend=orbit_backend().alias)
-    note_sent(outgoing.message.id)  # Waiting for its result before the commit will now raise an error.
-
-
-def _write_if_missing(outgoing: Outgoing) -> None:
-    """Write the message unless an earlier try did, whose commit may have worked before the connection was lost."""
-    if entries.find(reference_of(outgoing.key)) is None:
-        write(outgoing)
 
 
 def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | None) -> Outgoing:

@@ -3,7 +3,7 @@
 The ORM takes longer to build them than a short task runs. They all use the outbox's database.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from django.db import connections, models
@@ -13,14 +13,15 @@ from orbit_sdk.contrib.celery.models import Delivery, Revocation
 from orbit_sdk.contrib.django.outbox import entries
 
 
-def insert(row: models.Model) -> None:
+def insert(deliveries: Sequence[Delivery]) -> None:
     connection = connections[entries.database()]
-    names = _columns(type(row))
+    names = _columns(Delivery)
     columns = ", ".join(map(connection.ops.quote_name, names))
-    placeholders = ", ".join(["%s"] * len(names))
-    values = [_plain(getattr(row, name)) for name in names]
+    row = f"({', '.join(['%s'] * len(names))})"
+    rows = ", ".join([row] * len(deliveries))
+    values = [_plain(getattr(delivery, name)) for delivery in deliveries for name in names]
     with connection.cursor() as cursor:
-        cursor.execute(f"INSERT INTO {row._meta.db_table} ({columns}) VALUES ({placeholders})", values)
+        cursor.execute(f"INSERT INTO {Delivery._meta.db_table} ({columns}) VALUES {rows}", values)
 
 
 def find[M: models.Model](model: type[M], key: str) -> M | None:

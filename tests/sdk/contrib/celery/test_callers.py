@@ -139,6 +139,44 @@ def test_a_message_commits_or_rolls_back_with_its_transaction(web):
     assert web("counts()") == [1, 1]
 
 
+@pytest.mark.each_engine
+@pytest.mark.parametrize("send", ["group(members).delay()", "chord(members, echo.s()).delay()"])
+def test_the_members_of_a_group_share_statements(web, send):
+    assert web(f"statements_of(lambda members=map(echo.s, range(250)): {send})") <= 20
+    assert web("sent_values()") == list(range(250))
+    assert web("counts()") == [250, 250]
+
+
+@pytest.mark.each_engine
+def test_a_group_keeps_the_order_of_members_of_every_kind(web):
+    web("group(echo.s(0), echo.s(1), echo.s(2) | echo.s(), echo.s(3), chord([echo.s(4)], echo.s()), tagged.s('5'))()")
+
+    assert web("sent_values()") == [0, 1, 2, 3, 4, "5"]
+
+
+def test_a_rollback_in_the_generator_of_a_group_undoes_only_its_own_call(web):
+    web("send_group(lambda: atomically(lambda: echo.delay('undone'), rollback=True))")
+
+    assert web("sent_values()") == list(range(10))
+
+
+def test_a_call_in_the_generator_of_a_group_is_sent_at_once(web):
+    assert web("send_group(lambda: sent(echo.delay('other'))[0])") is None
+
+
+def test_an_error_in_the_generator_of_a_group_leaves_the_earlier_members_sent(web):
+    assert "ZeroDivisionError" in web("send_group(lambda: 1 / 0)")["raised"]
+    assert web("sent_values()")[:3] == [0, 1, 2]
+
+
+@pytest.mark.each_engine
+def test_an_error_that_breaks_the_transaction_of_a_group_reaches_the_caller(web):
+    duplicate = "Worker.objects.create(name='celery@a:1', seen_at=0)"
+
+    assert "IntegrityError" in web(f"add_workers(), atomically(lambda: send_group(lambda: {duplicate}))")["raised"]
+    assert web("counts()") == [0, 0]
+
+
 @pytest.mark.parametrize("block", ["atomically", "in_memory"])
 @pytest.mark.parametrize(
     "work", ["echo.s(1)", "echo.s(1) | echo.s()", "group([echo.s(1)])", "chord([echo.s(1)], echo.s())"]
@@ -362,6 +400,14 @@ def test_one_host_lists_each_scheduled_task(web):
     [listed], others = web("app.control.inspect().scheduled()").values()
 
     assert (listed["request"]["args"], listed["request"]["time_start"], others) == ([2], None, [])
+
+
+@pytest.mark.each_engine
+def test_scheduled_tasks_are_read_together(web):
+    web("add_workers(), group(map(echo.s, range(250))).apply_async(countdown=600)")
+
+    assert web("len(app.control.inspect().scheduled()['celery@a'])") == 250
+    assert web("statements_of(app.control.inspect().scheduled)") <= 10
 
 
 # -- Programs

@@ -21,6 +21,7 @@ from django.conf import settings
 from django.core.checks import run_checks
 from django.db import connection, connections, transaction
 from django.test import TestCase, override_settings
+from django.test.utils import CaptureQueriesContext
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -73,6 +74,29 @@ def clear():
 
 def counts():
     return [OutboxEntry.objects.count(), Delivery.objects.count()]
+
+
+def statements_of(function):
+    """Count them with a clock that stands still, because a slow group is written in more parts."""
+    with CaptureQueriesContext(connection) as queries, mock.patch("time.monotonic", return_value=time.monotonic()):
+        function()
+    return len(queries)
+
+
+def sent_values():
+    requests = OutboxEntry.objects.order_by("pk").values_list("request", flat=True)
+    return [json.loads(request)["payload"]["args"][0] for request in requests]
+
+
+def send_group(meanwhile):
+    """Send a group of ten from a generator, which calls `meanwhile` after six of them."""
+
+    def members():
+        yield from map(echo.s, range(6))
+        meanwhile()
+        yield from map(echo.s, range(6, 10))
+
+    group(members()).delay()
 
 
 def atomically(function, rollback=False):

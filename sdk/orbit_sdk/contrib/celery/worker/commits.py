@@ -78,8 +78,8 @@ class Commit:
             self._forget_revoked_members()
         for create_counter in self.chord_counters:
             create_counter()
-        for outgoing in self.messages:
-            sending.write(outgoing)  # It inserts the message's delivery and outbox entry.
+        if self.messages:
+            sending.write(self.messages)
         self.store_result()
 
     def _forget_revoked_members(self) -> None:

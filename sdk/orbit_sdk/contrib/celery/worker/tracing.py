@@ -96,8 +96,7 @@ class Trace(abc.ABC):
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
         )
         try:
-            # `holding` offers each message that is sent to `_defer_message`.
-            with sending.holding(self._defer_message), backend_calls, self._hook_watch:
+            with sending.intercepted_by(self._defer_message), backend_calls, self._hook_watch:
                 # The tracer calls the task's function through `_call`. Both values are None after a success.
                 state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
@@ -130,7 +129,7 @@ class Trace(abc.ABC):
     def _write_own_messages(self) -> None:
         """Write the deferred retries and replacements now, for an atomic task that is about to commit."""
         while self._own:
-            sending.write(self._own.pop(0))
+            sending.write([self._own.pop(0)])
 
     def _call(self, function: Callable[[], object]) -> object:
         """Get the function's result for the tracer, and keep track of the phase."""

@@ -72,6 +72,10 @@ def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
     return encode
 
 
+def new_entry(generated_key: str, task: SubmitTask) -> NewEntry:
+    return NewEntry(generated_key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))
+
+
 def add_many(
     entries: Sequence[NewEntry],
     other_forms: Callable[[int], Sequence[SubmitTask]],
@@ -115,7 +119,7 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
     if has_related_rows:  # Rows in other tables need the entry's ID, which the plain INSERT does not return.
         return outbox.add(key, task, is_new=True, backend=backend).created_at
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
-    entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))
+    entry = new_entry(key, task)
     with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does
         _insert([entry], alias, destination, now)
     wake_relay_on_commit(alias, destination)

@@ -20,18 +20,14 @@ from orbit_sdk.contrib.django.outbox import entries
 
 _log = logging.getLogger("orbit_sdk.celery")
 RETRY_SECONDS = 1.0
-# How many times a write is repeated if it fails although the database answers `_ping`. There is a limit, because a
-# message that the database never accepts must not stop the other schedules.
+# A message that the database never accepts must not stop the other schedules.
 REFUSALS_MAX = 60
 _OUTAGES = (OperationalError, InterfaceError, InternalError)  # A read-only PostgreSQL raises the last one.
 _is_ticking: ContextVar[bool] = ContextVar("orbit_celery_is_ticking", default=False)
 
 
 def pause_during_outages(scheduler: Scheduler) -> None:
-    """Make the scheduler wait for the database before each tick.
-
-    A run stays due during the pause, so it also survives a restart of beat.
-    """
+    """A run stays due during the pause, so it also survives a restart of beat."""
     internals.surround_ticks(scheduler, _tick_when_available)
 
 

@@ -26,7 +26,7 @@ def change(references: Collection[str], act: Action, *, only_waiting: bool = Fal
 
 
 def change_parts(references: Collection[str], act: Action, *, only_waiting: bool) -> Iterator[list[Delivery]]:
-    """Work like `change`, but yield the result of `act` after each transaction."""
+    """Yield the result of `act` after each transaction."""
     connection = connections[entries.database()]
     remaining = set(references)
     lock = "FOR UPDATE" if connection.features.has_select_for_update else ""
@@ -36,7 +36,7 @@ def change_parts(references: Collection[str], act: Action, *, only_waiting: bool
 
     def change_part(part: Collection[str], locking: str) -> list[Delivery]:
         with read_committed():
-            entries.begin_writing(connection.alias)  # SQLite has no row locks, so this takes its write lock.
+            entries.begin_writing(connection.alias)
             locked = _read(part, f"{condition} ORDER BY reference {locking}")
             remaining.difference_update(delivery.reference for delivery in locked)
             return act(locked)

@@ -40,14 +40,13 @@ from orbit_sdk.internals.checking import ADVICE
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.submission_rules import check_submission
 
-# The settings that must keep their defaults, each with its check's code and hint.
 _NEED_DEFAULT = {
     "task_protocol": ("E011", "Remove it to use protocol 2."),
     "worker_consumer": ("E013", "Move the code to a bootstep, or to a signal such as worker_ready."),
     "worker_direct": ("E017", "Give each worker its own queue with `celery worker -Q`."),
     "beat_enable_remote_control": ("E018", "Remove it, and let your process manager watch beat."),
 }
-# The attributes of a task that must keep their defaults, because they name classes of Celery's own worker.
+# These attributes name classes of Celery's own worker.
 _TASK_CLASSES = {
     "Request": ("E014", "Move the code to the task's hooks, such as on_failure, or to signals."),
     "Strategy": ("E015", "Use an ordinary task, which runs once for each message."),
@@ -55,11 +54,7 @@ _TASK_CLASSES = {
 
 
 def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the project's Celery app, its tasks and its settings.
-
-    If the app runs its tasks eagerly or sends them to another broker, errors are reported as warnings. An error would
-    otherwise stop a test run, or a move to or from Orbit.
-    """
+    """With eager tasks or another broker, errors become warnings, so that they stop no test run and no migration."""
     try:
         app = celery_app()
     except ConfigError as error:
@@ -84,7 +79,7 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def _other_broker(app: Celery) -> CheckMessage:
-    """Return the warning for an app with another broker. It omits the URL, which can contain a password."""
+    """The warning omits the URL, which can contain a password."""
     overrides = {
         "the setting broker_transport": app.conf.broker_transport,
         "the environment variable CELERY_BROKER_WRITE_URL": os.environ.get("CELERY_BROKER_WRITE_URL"),
@@ -152,9 +147,9 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
         return
     # These calls are made only for the ConfigError that they may raise.
     try:
-        check_submission(SubmitTask("queue", "handler", None, retry=options.retry))  # A dummy tests the retry policy.
+        check_submission(SubmitTask("queue", "handler", None, retry=options.retry))
         options.load_reconcile(task.run, takes_context=False)
-        if options.atomic:  # The routers must allow the table of completion records in the task's database.
+        if options.atomic:
             require_migration(database_of(options.atomic))
     except ConfigError as error:
         yield _error("E005", f"{task.name}: orbit: {error}")
@@ -197,9 +192,9 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
     if backend.partition("://")[0] == SCHEME:
         yield _unsupported("E010", f"the result_backend {SCHEME}://", f"{BACKEND_ADVICE}.")
     for name, (code, hint) in _NEED_DEFAULT.items():
-        if name not in DEFAULTS:  # The installed Celery lacks the setting.
+        if name not in DEFAULTS:
             continue
-        value = app.conf[name] or DEFAULTS[name]  # An empty value counts as the default.
+        value = app.conf[name] or DEFAULTS[name]
         if value != DEFAULTS[name]:
             yield _unsupported(code, f"Celery's setting {name}", hint)
     for queue in configured_queues(app):

@@ -49,7 +49,7 @@ class OrbitControl(Control):
         matcher: str | None = None,
         **more: Any,
     ) -> Replies | None:
-        """Carry out a command. Celery's own methods, such as `revoke()`, all call this one."""
+        """Celery's own methods, such as `revoke()`, all call this one."""
         arguments = {**(arguments or {}), **more}
         if connection is not None and connection.transport.driver_type != SCHEME:
             raise unsupported("commands on a connection to another broker", "Use a Celery app that has that broker")
@@ -80,7 +80,6 @@ class OrbitControl(Control):
 
 
 def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Carry out a command, and return each node's answer by the node's name."""
     from orbit_sdk.contrib.celery import inspection  # It needs Django's apps.
 
     if command in _REVOKING:
@@ -92,7 +91,6 @@ def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, 
 
 
 def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
-    """Carry out one of the revoking commands, and return the text with which Celery's worker would answer."""
     from orbit_sdk.contrib.celery import revocations  # It needs Django's apps.
 
     terminates = command == "terminate" or arguments.get("terminate")
@@ -111,7 +109,7 @@ def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
 
 
 def _stamps_in(headers: object) -> Mapping[str, Any]:
-    """Return the stamps to revoke as a mapping. The command line gives them as a list of "name=value"."""
+    """The command line gives the stamps as a list of "name=value"."""
     if isinstance(headers, Mapping):
         return headers
     if not isinstance(headers, list | tuple) or not all(isinstance(pair, str) and "=" in pair for pair in headers):
@@ -124,10 +122,7 @@ def _stamps_in(headers: object) -> Mapping[str, Any]:
 
 
 def _signal_number(name_or_number: str | int) -> int:
-    """Return the signal's number on the worker's system. Raises Unsupported.
-
-    POSIX fixes the numbers of SIGTERM and SIGKILL, but not that of SIGUSR1, so a caller on Windows cannot know it.
-    """
+    """POSIX does not fix the number of SIGUSR1, so a caller on Windows cannot know it. Raises Unsupported."""
     numbers = {"SIGTERM": 15, "SIGKILL": 9}
     if sys.platform != "win32":
         numbers["SIGUSR1"] = int(signal.SIGUSR1)

@@ -1,8 +1,7 @@
 """Reads deliveries, and moves them between their stages.
 
-Several attempts and the follower may compete for one delivery. Each change therefore locks the row or is a guarded
-update, so that only one of them reports the ending. A guarded update returns False if the row has changed since it was
-read.
+Several attempts and the follower may compete for one delivery, so each change locks the row or is a guarded update.
+That returns False if the row has changed since it was read.
 """
 
 import json
@@ -33,10 +32,9 @@ _SENT_BY = "attempt"  # the key, in a stored retry, of the attempt that sent it
 
 @dataclass(frozen=True)
 class Ending:
-    """How a run of a task ended: the delivery's next state, and what to report to Orbit.
+    """`outcome` is a result, the arguments of a `Fail`, or the reason for a cancel.
 
-    `outcome` is a result, the arguments of a `Fail`, or the reason for a cancel. In the state WAITING, the task runs
-    again at `due_at`, with the message `retry` if there is one.
+    In the state WAITING, the task runs again at `due_at`, with the message `retry` if there is one.
     """
 
     state: State
@@ -51,7 +49,6 @@ def start_first(ctx: Context, reference: str) -> Delivery | None:
     # The row is not read first, so it may be in any of the stages that are stored as WAITING.
     for source in stages.WAITING:
         stages.check(Step.START, source, stages.stage_in(running))
-    # `task_id` is the ID of Orbit's task. It is empty until an attempt or the follower has stored it.
     as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
     return statements.claim(running, where=as_sent)
 
@@ -61,7 +58,6 @@ def start(ctx: Context, delivery: Delivery) -> None:
     if int(ctx.fencing_token) < delivery.fencing_token:
         raise _superseded()
     if stages.allows(Step.START, delivery):
-        # If an earlier run has begun or has returned the message, Celery must see the message as redelivered.
         delivery.is_repeated = stage_of(delivery) in (*stages.STARTED, Stage.REQUEUED)
         _take_step(Step.START, delivery, _running(ctx))
 
@@ -92,14 +88,12 @@ def end(delivery: Delivery, ending: Ending) -> bool:
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
-    """Queue the delivery again for the replay `task_id`, which starts with the original message."""
+    """The replay `task_id` starts with the original message."""
     fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
-    # `is_urgent` and a `check_at` of 0 make the follower look at the delivery in its next round.
     return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
-    """Store the ID of Orbit's task in a delivery that no attempt has started."""
     return _take_step(Step.LINK, delivery, {"task_id": task_id})
 
 
@@ -114,7 +108,6 @@ def leave_queue(locked: list[Delivery]) -> None:
 
 
 def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
-    """End the deliveries as REVOKED in one statement. `task_ids` has the ID of Orbit's task for each reference."""
     revoked = {"state": State.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
     for delivery in locked:
         _check(Step.LINK, delivery, {"task_id": task_ids[delivery.reference]})
@@ -123,12 +116,10 @@ def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
 
 
 def abandon(delivery: Delivery) -> bool:
-    """Record that the delivery's attempt was lost."""
     return _take_step(Step.ABANDON, delivery, stages.ABANDONED_MARK)
 
 
 def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    """Write `fields` to the row and to the object, or to neither."""
     is_updated = _update_row(step, delivery, fields)
     if is_updated:
         vars(delivery).update(fields)
@@ -200,7 +191,7 @@ def _superseded() -> Fail:
 
 
 def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
-    """Return whether this attempt's ending is stored. A commit can raise an error and still take effect."""
+    """A commit can raise an error and still take effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
 
@@ -210,7 +201,7 @@ def ending_of(delivery: Delivery) -> Ending:
 
 
 def attempt_that_retried(delivery: Delivery) -> int | None:
-    """Return the number of the attempt that sent the stored retry, if any. Workers before 1.8.0 do not store it."""
+    """Workers before 1.8.0 do not store this number."""
     number: int | None = json.loads(delivery.retry or "{}").get(_SENT_BY)
     return number
 
@@ -219,7 +210,7 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
     """Return the message to run next, given the payload of Orbit's task. Raises Fail if there is no valid one."""
     # The payload lacks this message if the call has joined another's task, or if it was erased or too large.
     is_in_payload = reference_in(payload) == delivery.reference and has_message(payload)
-    stored: str | None  # the message as JSON, if it comes from the row
+    stored: str | None
     if delivery.retry:
         stored = delivery.retry
     elif is_in_payload:
@@ -235,7 +226,6 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
 
 
 def waiting() -> QuerySet[Delivery]:
-    """Return the deliveries that are in their queues, whether they are due or not."""
     return Delivery.objects.filter(stages.IS_IN_QUEUE)
 
 

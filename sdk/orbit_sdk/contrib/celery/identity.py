@@ -9,8 +9,6 @@ from celery.utils.nodenames import default_nodename
 
 @dataclass(frozen=True)
 class Identity:
-    """A worker's name, and those of its options that its child processes need."""
-
     hostname: str  # the node name, as `celery worker -n` sets it
     pid: int
     time_limit: float | None = None  # Both limits apply to the tasks that have none of their own.
@@ -34,5 +32,5 @@ this_process = _ThisProcess()
 
 
 def this_worker() -> Identity:
-    """Return the identity of this process's worker. Without a worker, as in a test, it has Celery's default name."""
+    """Without a worker, as in a test, the identity has Celery's default name."""
     return this_process.identity or Identity(str(default_nodename(None)), os.getpid())

@@ -54,7 +54,7 @@ _UNSENT_SIGNALS = {
 
 
 def check_ignored(app: Celery) -> Iterator[Warning]:
-    """Warn about each ignored setting, queue argument and signal. No warning shows a value, which may be a password."""
+    """No warning shows a value, which may be a password."""
     yield from _check_settings(app)
     yield from _check_queue_arguments(app)
     for name, hint in _UNSENT_SIGNALS.items():

@@ -62,7 +62,6 @@ class Call:
 
 
 def nodes() -> list[Node]:
-    """Return the nodes of the workers that have a recent heartbeat."""
     node_by_name: dict[str, Node] = {}
     for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
         # On SQLite the heartbeats go to a file, so a recent row does not prove that the worker is alive.
@@ -82,12 +81,11 @@ def nodes() -> list[Node]:
 
 
 def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
-    """Return the file in which a worker records its heartbeats if the database is SQLite."""
     return HeartbeatFile(router.db_for_write(Worker), f"worker {worker_name}")
 
 
 def calls(found: Iterable[Delivery]) -> Iterator[Call]:
-    """Yield each delivery with its message, read from the outbox or else from Orbit. Skip the unreadable ones."""
+    """Yield each delivery with its message, and skip the unreadable ones."""
     for part in batched(found, CALLS_PER_QUERY, strict=False):
         submissions = _submissions_of(part)
         for delivery in part:
@@ -103,7 +101,6 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 
 
 def _submissions_of(part: Iterable[Delivery]) -> dict[str, dict[str, Any]]:
-    """Return the submissions that are still in the outbox, by reference."""
     found = cancels.find_entries([delivery.reference for delivery in part])
     rows = OutboxEntry.objects.using(entries.database()).filter(pk__in=[entry.pk for entry in found.values()])
     return {reference_of(key): decode(request) for key, request in rows.values_list("key", "request")}
@@ -115,11 +112,7 @@ def _running(node: Node) -> QuerySet[Delivery]:
 
 
 def _waiting(node: Node) -> QuerySet[Delivery]:
-    """Return the waiting deliveries that the node lists.
-
-    They belong to no worker yet, but must appear only once. So of the nodes that serve a queue, the first by name lists
-    its tasks.
-    """
+    """Waiting tasks must appear only once, so of the nodes that serve a queue, the first by name lists them."""
     earlier_nodes = [other for other in nodes() if other.name < node.name]
     queues = node.queues.difference(*(other.queues for other in earlier_nodes))
     return visible(deliveries.waiting()).filter(queue__in=queues).order_by("starts_at")
@@ -149,7 +142,6 @@ def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]]:
-    """Describe the node's tasks that have the given Celery IDs."""
     ids = arguments.get("ids") or ()
     if isinstance(ids, str):
         ids = [ids]
@@ -219,10 +211,7 @@ def _stats(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
-    """Return Celery's settings, with secrets masked.
-
-    Celery's `conf.table()` would include all of Django's settings, and miss some of their secrets.
-    """
+    """Celery's `conf.table()` would include all of Django's settings, and miss some of their secrets."""
     conf = celery_app().conf
     masked_settings: dict[str, object] = {}
     for name in sorted({*DEFAULTS, "deprecated_settings"}):
@@ -232,7 +221,6 @@ def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
 
 
 def _masked(value: object) -> object:
-    """Return a setting's value with the address of each URL masked. Mask a value of any unknown type as a whole."""
     if isinstance(value, str):
         scheme, separator, address = value.partition("://")
         if not address:

@@ -26,7 +26,6 @@ BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django
 
 @cache
 def install() -> None:
-    """Register the transport, and hook into Celery's control class, worker class and beat."""
     require(internals.INSTALLATION_NAMES)
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
     BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
@@ -48,7 +47,7 @@ def control_for(app: Celery) -> Control:
 
 
 def refuse_result_backend(**options: object) -> NoReturn:
-    """Raise Unsupported. Celery calls this in place of a class if `result_backend` is `orbit://`."""
+    """Celery calls this in place of a class if `result_backend` is `orbit://`."""
     raise unsupported(f"the result_backend {SCHEME}://", BACKEND_ADVICE)
 
 
@@ -95,11 +94,7 @@ def _worker_for(app: Celery) -> str | None:
 
 
 def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
-    """Fail the creation of a worker with Celery's own consumer, if its app's broker is Orbit.
-
-    The error is an ordinary exception. SystemExit would end a test run that calls `start_worker()`, and make a parallel
-    one hang.
-    """
+    """Raise an ordinary exception. SystemExit would end a test run that calls `start_worker()`, or make it hang."""
     # Orbit's worker class has a `Blueprint` that does not derive from Celery's, so it passes.
     if isinstance(sender, WorkController) and issubclass(sender.Blueprint, Blueprint) and uses_orbit(sender.app):
         advice = (

@@ -1,8 +1,6 @@
 """Everything that relies on names or behavior that Celery, kombu and billiard do not document.
 
-An upgrade of those libraries can remove a private name, so the tables at the top list the names, and are checked at
-startup. For attributes that exist only on instances, a third argument of `Names` returns an instance to look at.
-- 145 248
+An upgrade of those libraries can remove a private name, so the tables at the top are checked at startup.
 """
 
 import os
@@ -72,21 +70,17 @@ _OTHER_NAMES = (
 
 
 def check_project() -> None:
-    """Log a warning if Celery lacks a private name that the project's processes may use."""
     expect(_project_names())
 
 
 def check_worker() -> None:
-    """Check the private names that a worker uses. Raises ConfigError if an essential one is missing."""
+    """Raises ConfigError if an essential name is missing."""
     require(_WORKER_NAMES)
     expect([_WORKER_CLASS])
 
 
 def library_problems() -> list[str]:
-    """Describe the missing names, and an unsupported version of Celery, for the system check.
-
-    pip enforces the range of versions only if the SDK is installed with its extra.
-    """
+    """Also check Celery's version, which pip enforces only if the SDK is installed with its extra."""
     problems = problems_in([*_project_names(), *_WORKER_NAMES, _WORKER_CLASS])
     if not (5, 3, 6) <= celery.VERSION[:3] < (6,):
         problems.append(f"celery {celery.__version__} is outside the supported range, >=5.3.6,<6")
@@ -94,14 +88,14 @@ def library_problems() -> list[str]:
 
 
 def _project_names() -> Iterator[Names]:
-    """Yield the names to check in every process. An existing app is used, because creating one has side effects."""
+    """An existing app is used, because creating one has side effects."""
     yield from _OTHER_NAMES
     if apps := all_apps():
         yield Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])
 
 
 def canvas_classes() -> tuple[type[Signature], ...]:
-    """Return the classes that send a chain, a group and a chord. The operator `|` creates the base class of `chain`."""
+    """The operator `|` creates the base class of `chain`."""
     return celery.canvas._chain, celery.group, celery.chord
 
 
@@ -122,7 +116,7 @@ def is_fallback(app: Celery) -> bool:
 
 
 def registered_task(app: Celery, name: str) -> Task | None:
-    """Return the app's task with this name, or None. Unlike `app.tasks`, this does not finalize the app."""
+    """Unlike `app.tasks`, this does not finalize the app."""
     return app._tasks.get(name)
 
 
@@ -135,7 +129,6 @@ def let_pools_grow(transport: str) -> None:
     """
 
     def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:
-        """Create a pool as kombu does, and remove its limit if it is for the transport."""
         pool = original(connection, limit)
         if connection.transport_cls == transport:
             # A non-blocking `acquire` calls `_add_when_empty` if nothing is free. Unlike kombu's, ours has no limit.
@@ -158,19 +151,15 @@ def fail_creation(worker: Any, error: Exception) -> None:
 
 
 def replace_default_control(path: str) -> None:
-    """Set the control class of the apps that exist and of those to come, unless they have their own."""
     Celery.control_cls = path
     for app in all_apps():
         if app.control_cls == _DEFAULT_CONTROL:
             app.control_cls = path
-            vars(app).pop("control", None)  # Drop the instance that the app may have cached.
+            vars(app).pop("control", None)
 
 
 def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
-    """Make `app.Worker` the class that `path_for` names for the app, or Celery's own if it returns None.
-
-    Unlike the app's other classes, that one has no setting.
-    """
+    """Unlike the app's other classes, `app.Worker` has no setting. If `path_for` returns None, it is Celery's own."""
 
     def worker_class(app: Celery) -> Any:
         return app.subclass_with_self(path_for(app) or "celery.apps.worker:Worker")
@@ -209,10 +198,7 @@ def prepare_tracing(app: Celery, hostname: str) -> None:
 
 
 def set_up_child_logging(app: Celery, hostname: str) -> None:
-    """Set up Celery's logging in a child process, from the variables that its worker has exported.
-
-    A forked child keeps its worker's setup, unless the name of the log file contains the child's index.
-    """
+    """A forked child keeps its worker's setup, unless the name of the log file contains the child's index."""
     path = os.environ.get("CELERY_LOG_FILE") or None
     if path and "%i" in path.lower():
         app.log.already_setup = False
@@ -234,12 +220,12 @@ def forbid_waiting_for_results() -> None:
 
 
 def _django_fixups(app: Celery) -> list[Any]:
-    """Return the app's *fixups*: the objects through which Celery sets Django up and closes its connections."""
+    """Return the objects through which Celery sets Django up and closes its connections."""
     return [fixup.worker_fixup for fixup in app._fixups if isinstance(fixup, DjangoFixup)]
 
 
 def surround_ticks(scheduler: Any, around: Around) -> None:
-    """Pass each call of the beat scheduler's `tick()` through `around`. Celery sends no signal before a tick."""
+    """Celery sends no signal before a tick."""
     tick = scheduler.tick
     scheduler.tick = lambda *args, **kwargs: around(partial(tick, *args, **kwargs))
 
@@ -294,8 +280,6 @@ def values_of(task: Task, attribute: str) -> list[object]:
 
 
 # -- Running a task
-# The *tracer* is the function that Celery builds for each task. It calls the task and its hooks, sends its signals, and
-# stores its result.
 
 
 def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str | None, Any]:
@@ -311,10 +295,7 @@ def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str
 
 
 def build_tracers(app: Celery, hostname: str) -> None:
-    """Build the tracers of all tasks, which a process must do before it runs tasks in several threads.
-
-    Building a tracer changes its task object for a moment, which another thread could see.
-    """
+    """Call this before threads run tasks, because building a tracer changes its task object for a moment."""
     _wrap_celery()
     for task in app.tasks.values():
         for is_start in (True, False):
@@ -356,7 +337,7 @@ def has_receivers(signal: Any) -> bool:
 
 
 def received_format() -> str:
-    """Return the format of Celery's log line for a received task. It is read each time, as projects may replace it."""
+    """Projects may replace the format, so it is read each time."""
     return str(trace.LOG_RECEIVED)
 
 

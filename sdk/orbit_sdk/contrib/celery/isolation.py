@@ -28,7 +28,7 @@ def read_committed() -> Iterator[None]:
 
 
 def is_forbidden(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether READ COMMITTED cannot be used. With a binary log of statements, InnoDB refuses to write in it."""
+    """With a binary log of statements, InnoDB refuses to write at READ COMMITTED."""
     if connection.vendor != "mysql" or not _may_be_stricter(connection):
         return False
     with connection.cursor() as cursor:

@@ -8,9 +8,7 @@ PACKAGES = (SINGLETON, "celery_once")
 
 
 def takes_lock(work: Task | Signature | None) -> bool:
-    """Return whether sending the task, or any task of the signature or canvas, takes such a lock."""
     if isinstance(work, Signature):
-        # A chain, group or chord has `tasks`. A plain signature only names its task.
         members = getattr(work, "tasks", None) or [work.app.tasks.get(work.task)]
         return any(map(takes_lock, members))
     return any(is_based_on(package, work) for package in PACKAGES)

@@ -19,7 +19,7 @@ class _Fallback(WatchedFileHandler):
 
 
 class LogFile:
-    """The file that `--logfile` names. Without that flag, `path` is empty."""
+    """Without `--logfile`, `path` is empty."""
 
     def __init__(self, name: object, hostname: str | None) -> None:
         self.path = ""
@@ -51,7 +51,6 @@ class LogFile:
 
     @contextmanager
     def recording_crash(self) -> Iterator[None]:
-        """Write an exception that leaves the block to the file, and let it pass."""
         try:
             yield
         except Exception as error:

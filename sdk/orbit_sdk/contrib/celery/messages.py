@@ -30,8 +30,8 @@ from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.shared import celery_calls
 
 VERSION = celery_calls.VERSION
-SECRECY = "orbit_secrecy"  # the property of a message that has a `Secrecy`
-TENANT = "orbit_tenant"  # the property that has the value for `Delivery.tenant`
+SECRECY = "orbit_secrecy"
+TENANT = "orbit_tenant"
 _REPR_CHARACTERS_MAX = 2000
 JSON = "application/json"
 _ENVELOPE_LEVELS = 5  # the most levels of JSON nesting that a request or a frame adds around a payload or a result
@@ -40,8 +40,6 @@ _OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent
 
 
 class Secrecy(enum.StrEnum):
-    """How a message's arguments are protected."""
-
     HIDDEN = "hidden"  # The caller has hidden arguments with `argsrepr` or `kwargsrepr`.
     SENSITIVE = "sensitive"  # It has the arguments of a task with Orbit's option `sensitive`.
 
@@ -77,9 +75,8 @@ class Message:
         return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None
 
     def as_kombu(self, accept: list[str], *, redelivered: bool = False) -> kombu.Message:
-        """Return the message as a consumer would receive it from kombu.
-
-        Its `payload` raises ContentDisallowed unless `accept` has the content type or the serializer's name.
+        """The result's `payload` raises ContentDisallowed unless `accept` has the content type or the serializer's
+        name.
         """
         return kombu.Message(
             self.body,
@@ -92,7 +89,6 @@ class Message:
         )
 
     def as_payload(self, reference: str) -> dict[str, Any]:
-        """Return the payload that contains the whole message, in the first or second shape."""
         headers = {
             name: value for name, value in self.headers.items() if value is not None or name not in _OPTIONAL_HEADERS
         }
@@ -107,7 +103,6 @@ class Message:
         return {"celery": {**celery_part, "body": base64.b64encode(self.body).decode()}}
 
     def as_summary(self, reference: str) -> dict[str, Any]:
-        """Return the payload in the third shape, for a message that exceeds Orbit's limits."""
         celery_part = {"reference": reference, "id": self.id}
         for name in celery_calls.REPRS:
             text = printable(str(self.headers.get(name, "…")))
@@ -131,7 +126,6 @@ class Message:
 
     @classmethod
     def of_payload(cls, payload: dict[str, Any]) -> Self:
-        """Rebuild the message from the result of `as_payload`."""
         celery_part = payload["celery"]
         headers, properties = kombu_json.loads(as_text([celery_part["headers"], celery_part["properties"]]))
         if "body" in celery_part:
@@ -149,14 +143,12 @@ class Message:
 def reference_in(payload: object) -> str | None:
     """Return the reference of the payload's delivery, or None if this is not the payload of a Celery task."""
     match payload:
-        # A reference is 32 hex digits.
         case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():
             return reference if reference.isascii() else None  # A database may be unable to look up other letters.
     return None
 
 
 def has_message(payload: dict[str, Any]) -> bool:
-    """Return whether the payload contains the whole message, and not only its summary."""
     return "headers" in payload["celery"]
 
 

@@ -19,7 +19,7 @@ M = TypeVar("M", bound=models.Model)
 
 
 class InOutboxDatabase(models.Manager[M]):
-    """A manager that always uses the outbox's database, so that these rows commit together with its entries."""
+    """Always uses the outbox's database, so that these rows commit together with its entries."""
 
     def get_queryset(self) -> models.QuerySet[M]:
         return super().get_queryset().using(router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
@@ -109,11 +109,9 @@ class Revocation(models.Model):
 
 
 class RateLimit(models.Model):
-    """Records when a task that has a `rate_limit` may next start."""
+    """When a task with a `rate_limit` may next start. See `worker/rate_limits.py`."""
 
     name_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of the task's name")
-    # `next_start` is the earliest time of the next start. A task that would have to wait long goes back to its queue
-    # until `next_turn`. Each such task moves `next_turn` on by the limit's interval, so the tasks return one by one.
     next_start: Seconds = models.FloatField(default=0.0)
     next_turn: Seconds = models.FloatField(default=0.0, help_text="when the next task that must wait returns")
 

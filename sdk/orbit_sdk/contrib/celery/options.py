@@ -29,10 +29,7 @@ _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 
 
 def options_of(task: Task) -> TaskOptions:
-    """Return the options in the task's attribute `orbit`. Raises ConfigError.
-
-    An entry of `task_annotations` changes only the options that it names.
-    """
+    """An annotation changes only the options that it names. Raises ConfigError."""
     try:
         options = TaskOptions(**_merged(task))
         options.check_for(task.run, takes_context=False)
@@ -53,11 +50,7 @@ def submission_options(task: Task) -> TaskOptions:
 
 
 def is_sensitive(task: Task) -> bool:
-    """Return the task's option `sensitive`, without validating its other options.
-
-    The sender of a chain asks this about the later tasks too. A mistake in their options must not keep the first task
-    from being sent.
-    """
+    """Validate no other option, because a mistake in a chain's later task must not keep the first from being sent."""
     for orbit_options in reversed(internals.values_of(task, "orbit")):
         if isinstance(orbit_options, Mapping) and "sensitive" in orbit_options:
             return bool(orbit_options["sensitive"])

@@ -21,12 +21,11 @@ def continuing(delivery: Delivery) -> Iterator[None]:
 
 
 def tenant_for(tenant: str | None) -> str | None:
-    """Return the `tenant` for a new message's delivery. The steps of a canvas whose tenant is unknown stay unknown."""
+    """The steps of a canvas whose tenant is unknown stay unknown."""
     delivery = _continued.get()
     return None if not tenant and delivery is not None and delivery.tenant is None else tenant
 
 
 def current() -> float:
-    """Return the `origin_at` for a new message: that of the canvas that it continues, or else the current time."""
     delivery = _continued.get()
     return time.time() if delivery is None else delivery.origin_at

@@ -36,7 +36,6 @@ def check_packages(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Warning]:
 
 
 def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tuple[str, str]]:
-    """Yield each setting or package that would connect to `orbit://` itself, with a hint."""
     project_settings = {
         name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)
     }

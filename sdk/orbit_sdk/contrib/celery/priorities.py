@@ -30,13 +30,12 @@ _UNCLEAR = (
 def orbit_level(app: Celery, priority: int | str) -> int:
     """Convert a message's priority, which is 0 if its call has none. Raises ConfigError."""
     try:
-        level = max(0, min(int(priority), AGED_PRIORITY_MAX))  # 0 to 9
+        level = max(0, min(int(priority), AGED_PRIORITY_MAX))
     except TypeError, ValueError:
         raise ConfigError(f"priority must be an integer, not {priority!r}") from None
     order = priority_order(app)
     if level and order is None:
         raise ConfigError(_UNCLEAR)
-    # Under the policy AGED, a task gains priority as it waits.
     if level and orbit_backend().known_policy() is Policy.AGED:
         _warn_about_aging()
     if order == "redis":
@@ -65,7 +64,7 @@ def priority_order(app: Celery) -> str | None:
 
 
 def _has_priority_queues(app: Celery) -> bool:
-    """Whether a queue has a maximum priority, without which RabbitMQ ignores priorities."""
+    """RabbitMQ ignores priorities unless a queue has a maximum."""
     if app.conf.task_queue_max_priority:
         return True
     queues = configured_queues(app) if app.conf.task_queues else ()
@@ -73,7 +72,6 @@ def _has_priority_queues(app: Celery) -> bool:
 
 
 def check_order(app: Celery) -> None:
-    """Raise ConfigError if the order is invalid, or if it is unclear and the settings or a task have a priority."""
     if priority_order(app) is not None:
         return
     try:

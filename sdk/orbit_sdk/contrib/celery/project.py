@@ -35,7 +35,6 @@ def require_django() -> None:
 
 
 def orbit_backend() -> SendsToOrbit:
-    """Return the backend that has the option CELERY_APP, or else the main one. Raises ConfigError."""
     backends = list(orbit_backends().values())
     if not backends:
         raise ConfigError(f"{APP!r} needs an OrbitBackend in the setting TASKS")
@@ -46,7 +45,6 @@ def orbit_backend() -> SendsToOrbit:
 
 
 def celery_app() -> Celery:
-    """Return the Celery app whose settings and tasks Orbit uses. Raises ConfigError."""
     if this_process.app is not None:
         return this_process.app
     name = _app_name()
@@ -65,7 +63,7 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
     others = [app for app in candidates if app is not chosen and not internals.is_fallback(app)]
     if not others or not orbit_backends():
         return None
-    has_named_app = this_process.app is not None or _app_name() is not None  # with `celery -A` or CELERY_APP
+    has_named_app = this_process.app is not None or _app_name() is not None
     if has_named_app:
         return None
     names = sorted(
@@ -78,7 +76,7 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
 
 
 def warn_about_choice(chosen: Celery) -> None:
-    """Log an unclear choice once. A web server runs no system checks, and may import an app that no check sees."""
+    """A web server runs no system checks, and may import an app that no check sees."""
     in_use = [app for app in internals.all_apps() if app.configured]
     problem = unclear_choice(chosen, in_use)
     if problem and "orbit_celery.W007" not in settings.SILENCED_SYSTEM_CHECKS:
@@ -121,10 +119,7 @@ def _import_tasks(app: Celery) -> Mapping[str, Task]:
 
 
 def find_task(app: Celery, name: str) -> Task | None:
-    """Return the task with this name, or None. Import the project's tasks if it is not registered yet.
-
-    `send_task()` may name a task that this process has not imported, and its options must still apply.
-    """
+    """`send_task()` may name a task that this process has not imported, and its options must still apply."""
     if name in app.tasks or not apps.models_ready:
         return app.tasks.get(name)
     # The cache is bypassed while Django starts, because a later app's `ready()` may add modules.
@@ -141,10 +136,7 @@ def _task_of_other_app(name: str) -> Task | None:
 
 
 def configured_queues(app: Celery) -> list[Queue]:
-    """Return the queues that the setting `task_queues` defines, or the default queue.
-
-    Reading `app.amqp.queues` in a system check would make Celery ignore later changes of the settings.
-    """
+    """Reading `app.amqp.queues` in a system check would make Celery ignore later changes of the settings."""
     return list(app.amqp.Queues(app.conf.task_queues).values())
 
 

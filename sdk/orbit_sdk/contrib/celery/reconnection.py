@@ -26,7 +26,7 @@ def reconnecting[T](function: Callable[[], T], repeat: Callable[[], T] | None = 
     The second try calls `repeat`, if it is given, which can allow for a first try that has committed.
     """
     connection = connections[entries.database()]
-    initial_connection = connection.connection  # the driver's, or None
+    initial_connection = connection.connection
     may_reconnect = initial_connection is not None and connection.autocommit and not connection.in_atomic_block
     try:
         return function()

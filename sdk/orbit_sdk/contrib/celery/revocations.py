@@ -41,7 +41,7 @@ RELAY_SECONDS = 60.0  # how long the follower leaves a batch of unsent tasks to 
 
 
 def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
-    """Record the IDs as revoked, and cancel their unfinished tasks. Running ones get `signal`, or finish if it is 0."""
+    """Running tasks get `signal`, or finish if it is 0."""
     alias = entries.database()
     # Concurrent revokes lock their rows in the same order, that of the digests, so that they cannot deadlock.
     ordered = sorted(set(celery_ids), key=reference_of)
@@ -70,10 +70,10 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
 
 
 def _record(digests: Collection[str], signal: int) -> None:
-    """Insert or renew a `Revocation` for each digest. If `signal` is 0, a recent revocation keeps its signal."""
+    """If `signal` is 0, a recent revocation keeps its signal."""
     now, features = time.time(), connections[entries.database()].features
     tenant = tenants.current_scope().tenant
-    subjects: dict[str, str | None] = dict.fromkeys(digests)  # by primary key
+    subjects: dict[str, str | None] = dict.fromkeys(digests)
     if tenant is not None:
         subjects = {reference_of(kombu_json.dumps(["tenant", tenant, digest])): digest for digest in digests}
     earlier = Revocation.objects.filter(pk__in=subjects)
@@ -91,7 +91,7 @@ def _record(digests: Collection[str], signal: int) -> None:
 
 
 def _mark_unsent(app: Celery, celery_ids: Collection[str]) -> None:
-    """Store the result REVOKED for the IDs that have no delivery. No worker would store it before they are sent."""
+    """No worker would store REVOKED for these IDs before they are sent."""
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     sent_digests = Delivery.objects.filter(id_digest__in=by_digest).values_list("id_digest", flat=True)
     for digest in by_digest.keys() - set(sent_digests):
@@ -122,7 +122,6 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
 
 
 def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
-    """Return a digest for each value of each stamp."""
     digests = set()
     for header, value_or_values in stamps.items():
         values = value_or_values if isinstance(value_or_values, list | tuple | set) else [value_or_values]
@@ -133,7 +132,6 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 
 
 def purge(queue: str) -> int:
-    """Cancel the Celery tasks that wait in a queue, and return their number."""
     # Workers take them in this order.
     waiting = tenants.visible(deliveries.waiting()).filter(queue=queue).order_by("starts_at")
     due_by = math.inf
@@ -156,13 +154,8 @@ def purge(queue: str) -> int:
 
 
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
-    """Return the references of the calls that have joined a unique task that has already started.
-
-    Their deliveries stay WAITING while the shared task runs. A purge must skip them, or it would cancel that task.
-    """
-    # A call that can join a task always keeps its message in its delivery.
+    """The delivery of a joined call stays WAITING while the shared task runs, and a purge must not cancel that task."""
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
-    # If a delivery does not know its task's ID yet, its outbox entry may.
     entry_by_reference = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in entry_by_reference.items()}
     with_these_tasks = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
@@ -171,7 +164,6 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
-    """Write a cancel to the outbox for each delivery's task and its descendants."""
     payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=True)
     for start in range(0, len(unfinished), CANCELS_MAX):  # Any number of calls can share an ID.
         batch = unfinished[start : start + CANCELS_MAX]
@@ -195,7 +187,6 @@ def _target_of(delivery: Delivery, entry: cancels.Entry | None) -> str:
 
 
 def is_relay_behind() -> bool:
-    """Return whether the outbox has more due commands than the relay delivers in one round."""
     own = OutboxCommand.objects.using(entries.database()).filter(destination=destination_of(orbit_backend().alias))
     return own.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())[CANCELS_MAX:].exists()
 
@@ -213,7 +204,7 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
 
 
 def find(celery_id: object, tenant: str | None) -> Revocation | None:
-    """Return the revocation of a Celery ID, or None. One that is older than KEEP_SECONDS comes without its signal."""
+    """A revocation that is older than KEEP_SECONDS comes without its signal."""
     found = list(_revocations_of([reference_of(str(celery_id))], tenant))
     for revocation in found:
         if revocation.revoked_at < time.time() - KEEP_SECONDS:
@@ -222,7 +213,6 @@ def find(celery_id: object, tenant: str | None) -> Revocation | None:
 
 
 def _revocations_of(digests: Collection[str], tenant: str | None) -> QuerySet[Revocation]:
-    """Return the revocations of these IDs or stamps that apply to a task with this `Delivery.tenant`."""
     applies = Q(pk__in=digests)  # those that were made while no tenant was active
     if tenant is None:  # The task may belong to any tenant.
         applies |= Q(subject__in=digests)

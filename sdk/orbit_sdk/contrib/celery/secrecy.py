@@ -1,8 +1,6 @@
 """Marks a message that is being sent as sensitive, or as one whose caller has hidden its arguments.
 
-Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`. A
-caller can set them to harmless texts, which makes the message HIDDEN. Or the task has Orbit's option `sensitive`, which
-makes the message SENSITIVE, and its reprs are replaced here.
+Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`.
 """
 
 from collections.abc import Iterator
@@ -23,7 +21,6 @@ from orbit_sdk.shared.celery_calls import REPRS, is_hiding, signatures_in
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
-# The running task's request, while `passing_on` is active.
 _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
 
 
@@ -56,7 +53,7 @@ def classified(app: Celery, message: Message) -> Message:
 
 
 def masking_errors_of(message: Message) -> AbstractContextManager[None]:
-    """Return a context that masks a sensitive message's arguments in reports of errors from sending it."""
+    """Mask a sensitive message's arguments in reports of errors from sending it."""
     if message.secrecy != Secrecy.SENSITIVE:
         return nullcontext()
     body = _body_of(message)
@@ -76,7 +73,6 @@ def passing_on(request: dict[str, Any]) -> Iterator[None]:
 
 
 def _body_of(message: Message) -> list[Any]:
-    """Return the message's body as Python objects, or an empty list if it cannot be decoded."""
     try:
         body = published.body_of(message.id) or message.as_kombu([message.content_type]).payload
     except DecodeError:  # The worker reports an undecodable message.
@@ -94,7 +90,6 @@ def _continued_request(message: Message) -> dict[str, Any]:
 
 
 def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:
-    """Return whether the caller has set the reprs, which then differ from those that Celery would write."""
     levels = app.conf.get("task_repr_maxlevels", 3)  # Older versions of Celery have no such setting.
     sizes = (app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize)
     return any(

@@ -162,7 +162,6 @@ def _write_with_retries(messages: Sequence[Outgoing]) -> None:
 
 
 def write(messages: Sequence[Outgoing]) -> None:
-    """Insert the deliveries and the outbox entries of the messages, in one transaction."""
     with transaction.atomic(using=entries.database(), savepoint=False):
         for is_batchable, similar in groupby(messages, key=lambda outgoing: outgoing.is_batchable):
             for part in batched(similar, BATCH_MAX if is_batchable else 1, strict=False):
@@ -213,7 +212,6 @@ def _delivery_for(outgoing: Outgoing) -> Delivery:
 
 
 def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | None) -> Outgoing:
-    """Classify and validate the message, and give it an idempotency key. Raises ConfigError."""
     if "orbit" in message.properties:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
     app = celery_app()

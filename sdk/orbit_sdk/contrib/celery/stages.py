@@ -23,19 +23,17 @@ class Stage(enum.Enum):
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     REVOKED = enum.auto()
-    IGNORED = enum.auto()  # It raised `Ignore`, or replaced itself.
-    MOVED = enum.auto()  # Its retry went to another queue or broker.
+    IGNORED = enum.auto()
+    MOVED = enum.auto()
 
 
 class Step(enum.Enum):
-    """An event that can change a delivery's stage."""
-
     START = enum.auto()  # An attempt begins, perhaps after one that was lost.
-    END = enum.auto()  # The task ends, or waits for its next run.
+    END = enum.auto()
     OVERRULE = enum.auto()  # Orbit's final state differs from the result that was reported.
-    REOPEN = enum.auto()  # The task is replayed.
+    REOPEN = enum.auto()
     LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
-    PURGE = enum.auto()  # The project purges the task's queue.
+    PURGE = enum.auto()
     # The follower takes the tasks of a mass cancel out of their queues, and reports them later, in batches. A single
     # canceled task goes straight to END.
     CANCEL = enum.auto()
@@ -43,8 +41,8 @@ class Step(enum.Enum):
 
 
 IN_QUEUE = (Stage.QUEUED, Stage.REQUEUED)  # They count toward the length of a queue.
-WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)  # all the stages that are stored as State.WAITING
-STARTED = (Stage.RUNNING, Stage.ABANDONED)  # all the stages that are stored as State.RUNNING
+WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)
+STARTED = (Stage.RUNNING, Stage.ABANDONED)
 RESULTS = (Stage.SUCCESS, Stage.FAILURE, Stage.REVOKED)
 
 # For each step, the stages in which it may happen, and those to which it may lead from there.
@@ -65,7 +63,6 @@ def allows(step: Step, delivery: Delivery) -> bool:
 
 
 def check(step: Step, source: Stage, target: Stage) -> None:
-    """Raise RuntimeError unless the step may lead from `source` to `target`."""
     if target not in TRANSITIONS[step].get(source, ()):
         raise RuntimeError(f"{step.name} cannot take a delivery from {source.name} to {target.name}")
 
@@ -82,7 +79,7 @@ def check(step: Step, source: Stage, target: Stage) -> None:
 #   ABANDONED   RUNNING   worker is empty
 
 _PURGED_AT = "purged_at"
-_LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # The text {"purged_at", which begins the marks of PURGED and CANCELED.
+_LEFT_QUEUE = f'{{"{_PURGED_AT}"'
 
 # This mark is a bare value, because it is passed to `deliveries.end` as a run's outcome.
 REQUEUED_OUTCOME = "requeued"
@@ -90,7 +87,7 @@ REQUEUED_OUTCOME = "requeued"
 # discard the task, and Orbit starts no attempt of a task that it has canceled.
 CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}
 ABANDONED_MARK = {"worker": ""}
-IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)  # selects the rows of the stages IN_QUEUE
+IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)
 
 
 def stage_of(delivery: Delivery) -> Stage:

@@ -25,7 +25,7 @@ def insert(deliveries: Sequence[Delivery]) -> None:
 
 
 def find[M: models.Model](model: type[M], key: str) -> M | None:
-    """Return the row with this primary key, or None. On MySQL, its boolean fields are 0 and 1."""
+    """On MySQL, the row's boolean fields are 0 and 1."""
     connection = connections[entries.database()]
     columns = ", ".join(map(connection.ops.quote_name, _columns(model)))
     with connection.cursor() as cursor:
@@ -35,7 +35,7 @@ def find[M: models.Model](model: type[M], key: str) -> M | None:
 
 
 def update(model: type[models.Model], fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
-    """Set `fields` in the rows that have the values in `where`. Return whether there was one."""
+    """Return whether a row has matched `where`."""
     connection = connections[entries.database()]
     with connection.cursor() as cursor:
         cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))
@@ -43,10 +43,7 @@ def update(model: type[models.Model], fields: Mapping[str, object], *, where: Ma
 
 
 def delete(model: type[models.Model], keys: Collection[str]) -> None:
-    """Delete the rows with these primary keys.
-
-    The ORM would add a transaction, and read every row if the project has a receiver for all deletions.
-    """
+    """The ORM would add a transaction, and read every row if the project has a receiver for all deletions."""
     table, placeholders = model._meta.db_table, ", ".join(["%s"] * len(keys))
     with connections[entries.database()].cursor() as cursor:
         cursor.execute(f"DELETE FROM {table} WHERE {model._meta.pk.name} IN ({placeholders})", list(keys))

@@ -40,33 +40,28 @@ def marked(message: Message, scope: tenants.Scope) -> Message:
 
 
 def of_request(request: Request) -> str | None:
-    """Return the tenant of the request's message, in the form of `Delivery.tenant`."""
     tenant: str | None = request.message.properties.get(TENANT)
     return tenant
 
 
 def visible(deliveries: QuerySet[Delivery]) -> QuerySet[Delivery]:
-    """Leave out the deliveries of other tenants, and those without one, if a tenant is active.
-
-    A delivery whose tenant is unknown may be the caller's, so it stays.
-    """
+    """While a tenant is active, keep only its deliveries, and those whose tenant is unknown and may be the caller's."""
     tenant = current_scope().tenant
     return deliveries if tenant is None else deliveries.filter(owned_by(tenant) | Q(tenant=None))
 
 
 def owned_by(tenant: str) -> Q:
-    """Return the condition for a tenant's rows. A database's collation may ignore case, and a regex does not."""
+    """A database's collation may ignore case, and a regex does not."""
     return Q(tenant=tenant, tenant__regex=re.escape(tenant))
 
 
 def activated(request: Request, attempt: object = None) -> AbstractContextManager[None]:
-    """Return a context that activates the request's tenant. `attempt` is the worker's context."""
     return tenant_activation.activated(orbit_backend().options, of_request(request) or None, attempt)
 
 
 @contextmanager
 def activated_if_possible(request: Request) -> Iterator[None]:
-    """Like `activated`, for storing an ending. That must work even if the project has deleted the tenant."""
+    """Storing an ending must work even if the project has deleted the tenant."""
     with ExitStack() as stack:
         try:
             stack.enter_context(activated(request))
@@ -113,7 +108,6 @@ def within_tenant(submission: SubmitTask, message: Message, app: Celery) -> Subm
 
 
 def tenant_headers(app: Celery) -> list[str]:
-    """Return the names of the headers that identify a tenant. Raises ConfigError."""
     names = app.conf.broker_transport_options.get("tenant_headers", ())
     if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
         raise ConfigError(f"broker_transport_options: tenant_headers must be a list of header names, not {names!r}")

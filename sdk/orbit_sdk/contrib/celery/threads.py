@@ -28,12 +28,11 @@ def outside_event_loop[T](function: Callable[[], T]) -> T:
 
 @cache
 def _executor(pid: int) -> ThreadPoolExecutor:
-    """Return this process's thread pool. Each process needs its own, as a fork has none of its parent's threads."""
+    """Each process needs its own pool, because a fork has none of its parent's threads."""
     return ThreadPoolExecutor(thread_name_prefix="orbit-celery")
 
 
 def _like_a_request[T](function: Callable[[], T]) -> T:
-    """Call `function`, and close old connections before and after it, as Django does around a request."""
     with _without_pools():
         close_old_connections()
         try:

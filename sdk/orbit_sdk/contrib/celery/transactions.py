@@ -32,9 +32,8 @@ _CANNOT_WAIT = (
 
 @cache
 def install() -> None:
-    """Make Celery refuse to wait for an uncommitted message, and register its classes with `sends_through_outbox`.
+    """The waiting methods are patched, because programs create results from Celery's own classes.
 
-    The methods are patched, because programs create results from Celery's own classes and would not use a subclass.
     The registration lets an atomic task run an `on_commit` callback that only sends Celery tasks before the commit.
     """
     for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
@@ -63,7 +62,6 @@ class _Uncommitted:
 
 
 def note_sent(celery_id: str) -> None:
-    """Remember that the open transaction, if there is one, has sent the message with this ID."""
     connection = connections[entries.database()]
     if connection.in_atomic_block and runs_commit_hooks(connection):
         connection.on_commit(_Uncommitted(celery_id))
@@ -81,7 +79,6 @@ def _refusing_to_wait_forever(wait: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _is_uncommitted(result: ResultBase) -> bool:
-    """Return whether the result depends on a message that the open transaction has sent."""
     connection = connections[entries.database()]
     if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
         return False

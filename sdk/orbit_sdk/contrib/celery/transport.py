@@ -38,12 +38,9 @@ class QueueLengths:
 
 
 class Channel(ChannelHooks, virtual.Channel):
-    """Writes Celery's messages to the outbox, and counts and purges queues. It refuses to consume."""
-
     client = QueueLengths()
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
-        """Write a task's message to the outbox."""
         require_django()
         from orbit_sdk.contrib.celery import sending
 
@@ -61,7 +58,6 @@ class Channel(ChannelHooks, virtual.Channel):
         sending.send(task_message, queue)
 
     def _queue_for(self, exchange: str, routing_key: str) -> str:
-        """Return the one queue that the exchange and the routing key lead to. Raises ConfigError."""
         if not exchange:
             if not routing_key:
                 raise ConfigError("a task that is sent to an exchange also needs a routing_key or a queue")
@@ -110,7 +106,6 @@ class Channel(ChannelHooks, virtual.Channel):
 
 
 def _refuse_other_message(exchange: str, routing_key: str) -> None:
-    """Raise Unsupported for a message that is not a task. Only the event `task.sent` is dropped silently."""
     conf = celery_app().conf
     if exchange != conf.event_exchange:
         advice = "Leave task_protocol at 2, and give other messages a connection to their own broker"

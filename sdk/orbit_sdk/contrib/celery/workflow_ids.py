@@ -93,7 +93,6 @@ def _freezing_repeatably(freeze: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _next_id(signature: Signature) -> str | None:
-    """Return the ID for a part of the canvas that a workflow is sending, or None at any other time."""
     canvas = _canvas.get()
     key = canvas and workflow_calls.next_key(f"ID of {signature.task}", canvas)
     return _id_of(key) if key else None
@@ -104,7 +103,6 @@ def _id_of(key: str) -> str:
 
 
 def _content(value: object) -> object:
-    """Return the value with only the name, the arguments and any given ID of each signature in it."""
     if isinstance(value, Signature):
         return _content([value.task, value.args, value.kwargs, value.options.get("task_id")])
     if isinstance(value, dict):
@@ -113,7 +111,7 @@ def _content(value: object) -> object:
 
 
 def _all_or_nothing() -> AbstractContextManager[None]:
-    """Return the transaction for a canvas. A chord would never finish if two attempts each sent a part of it."""
+    """A chord would never finish if two attempts each sent a part of it."""
     from django.db import transaction  # This module is imported without Django too.
 
     from orbit_sdk.contrib.django.outbox import entries

@@ -1,12 +1,7 @@
 """Runs a project's bootsteps, which are Celery's plugins for the start and stop of a worker.
 
-`Bootsteps` replaces Celery's *blueprint*, the object that creates, starts and stops a set of steps. Celery's built-in
-steps never run, because Orbit does their work. A project's step may still require one, which then affects only the
-order of the steps.
-
-A project registers each step either for the worker or for the consumer, and the step's methods get that object as
-`parent`. So the controller (`controller.py`), which replaces Celery's worker, has two `Bootsteps`, and calls
-`apply`, `start` and `stop` on each.
+Celery's built-in steps never run, because Orbit does their work. A project's step may still require one, which then
+affects only the order of the steps.
 """
 
 import logging
@@ -56,11 +51,11 @@ class Bootsteps:
         self._kinds = in_order(steps)
         # This keeps every step alive, because signals hold only weak references to a step's receivers.
         self.steps: dict[str, Step] = {}
-        self._visited: list[Step] = []  # the steps whose start was tried, even if it failed
-        self._started: list[Step] = []  # the steps whose start has succeeded
+        self._visited: list[Step] = []
+        self._started: list[Step] = []
 
     def apply(self, parent: Any, **options: object) -> None:
-        """Create the steps. Those that can be started add themselves to `parent.steps`. Raises Unsupported."""
+        """Steps that can be started add themselves to `parent.steps`. Raises Unsupported."""
         for kind in self._kinds:
             with _refusing_on_error(kind):
                 if need := unmet_need(kind):
@@ -71,7 +66,6 @@ class Bootsteps:
                 step.include(parent)
 
     def start(self, parent: Any, only: Callable[[Step], bool] = lambda step: True) -> None:
-        """Start the steps that no earlier call has started. Raises Unsupported."""
         pending = [step for step in parent.steps if step not in self._visited and only(step)]
         for step in pending:
             self._visited.append(step)
@@ -80,7 +74,7 @@ class Bootsteps:
                 self._started.append(step)
 
     def stop(self, parent: Any, *methods: str) -> None:
-        """Call each of `methods` on the started steps, and log their errors. All but `close` go in reverse order."""
+        """As in Celery, all methods but `close` are called in reverse order."""
         for method in methods:
             steps = self._started if method == "close" else reversed(self._started)
             for step in steps:
@@ -96,7 +90,6 @@ class Bootsteps:
 
 
 def in_order(steps: Iterable[type[Step] | str]) -> list[type[Step]]:
-    """Return the classes of the project's steps, each after those that it requires. Leave out Celery's own."""
     required: dict[type[Step], list[type[Step]]] = {}
     pending = sorted(map(symbol_by_name, steps), key=str)
     for kind in pending:  # The list grows during the loop, so that indirect requirements are found too.
@@ -107,7 +100,6 @@ def in_order(steps: Iterable[type[Step] | str]) -> list[type[Step]]:
 
 
 def unmet_need(kind: type[Step]) -> str | None:
-    """Describe what the step needs that Orbit's worker does not have, or return None."""
     if issubclass(kind, ConsumerStep):
         return "a connection to a broker"
     return "Celery's event loop" if hasattr(kind, "register_with_event_loop") else None
@@ -126,16 +118,11 @@ def _refusing_on_error(kind: type[Step]) -> Iterator[None]:
 
 
 def run_timer(timer: Timer, stopping: threading.Event) -> None:
-    """Run the timer's scheduled calls when they are due, until `stopping` is set. This is a background job.
-
-    The timer has no thread of its own, so steps can use it before the template process is forked.
-    """
-    # kombu's timer yields forever: either a call that is due (`entry`), or the seconds until the next one, if there is
-    # any.
+    """The timer has no thread of its own, so steps can use it before the template process is forked."""
     for delay, entry in timer:
         if entry is not None:
             timer.apply_entry(entry)
-            release_connections()  # Close any database connection that the call has opened, before the next wait.
+            release_connections()
         pause = 0.0 if entry else min(delay or TIMER_SECONDS_MAX, TIMER_SECONDS_MAX)
         if stopping.wait(pause):
             return

@@ -1,9 +1,7 @@
 """Keeps a `--burst` worker from exiting just before a chord's body is sent.
 
-With some result backends, Celery finds out that a chord's members have ended by polling: the task `chord_unlock`
-retries itself until they have. Between two polls, nothing is due, and the worker would see no work left.
-
-In this file, a *poll* is a `chord_unlock` task.
+With some result backends, the task `chord_unlock`, the *poll*, retries itself until a chord's members have ended.
+Between two of its runs, nothing is due, and the worker would see no work left.
 """
 
 import time
@@ -17,17 +15,14 @@ from orbit_sdk.errors import NotFound
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
 
-# A poll that is due within this time is awaited. Celery polls every second, unless the caller asks for a delay.
+# Celery polls every second, unless the caller asks for a delay.
 DUE_SECONDS_MAX = 3.0
 WAIT_SECONDS_MAX = 10.0  # The whole wait is limited, because a poll's queue may be paused or have no worker.
-PAUSE_SECONDS = 0.1  # between two readings of a poll's state
+PAUSE_SECONDS = 0.1
 
 
 def wait_for_next(client: OrbitClient) -> None:
-    """Wait until each `chord_unlock` that is due soon has run once more.
-
-    It does not wait for the poll to end. A poll ends only after all members of its chord, and some may not be due.
-    """
+    """Wait for one more run of each poll that is due soon. Its end may depend on members that are not due."""
     ends_at = time.monotonic() + WAIT_SECONDS_MAX
     for poll in list(_due_soon(client)):
         while time.monotonic() < ends_at and not _has_run_since(poll, client.get_task(poll.task_id)):
@@ -35,16 +30,14 @@ def wait_for_next(client: OrbitClient) -> None:
 
 
 def _due_soon(client: OrbitClient) -> Iterator[Task]:
-    """Yield the waiting `chord_unlock` tasks that are due within DUE_SECONDS_MAX of now."""
     now = time.time()
     soon = Delivery.objects.filter(state=State.WAITING, starts_at__range=(now - DUE_SECONDS_MAX, now + DUE_SECONDS_MAX))
     for task_id, reference in soon.values_list("task_id", "reference"):
         with suppress(NotFound):  # The task is still in the outbox.
-            task = client.get_task(task_id or reference)  # A delivery has no `task_id` at first.
+            task = client.get_task(task_id or reference)
             if task.handler == CHORD_UNLOCK:
                 yield task
 
 
 def _has_run_since(before: Task, now: Task) -> bool:
-    """Return whether the task has ended, or has finished another attempt, between two readings of it."""
     return now.ended or (now.attempts > before.attempts and now.state is not TaskState.RUNNING)

@@ -1,11 +1,7 @@
-"""Stores how a run of a Celery task ended, in one transaction: the delivery's state, the result and what follows.
+"""Stores how a run ended, in one transaction: the delivery's state, the result and the messages that follow.
 
-An attempt normally does this. The *follower* (`follower.py`) is a background job that does it after a cancel or a
-crash. Both may try to end the same delivery at once. So the transaction begins with an update of the `Delivery` that
-takes effect only if the row has not changed since it was read. Only the process whose update succeeds stores Celery's
-result and sends the next tasks of the chain or chord.
-
-An *errback* is a signature that Celery calls or sends after a failure.
+An attempt and the follower may try to end the same delivery at once. So the transaction begins with a guarded update of
+the delivery, and only the process whose update succeeds continues.
 """
 
 import logging
@@ -35,29 +31,23 @@ class Commit:
     request: Request
     delivery: Delivery
     ending: Ending
-    store_result: Callable[[], object]  # writes the outcome to Celery's result backend
-    messages: Sequence[sending.Outgoing] = ()  # what the run sends next, such as a chain's next task
-    # Each function creates the record in which the result backend counts the finished members of a new chord.
+    store_result: Callable[[], object]
+    messages: Sequence[sending.Outgoing] = ()
+    # Each function creates the result backend's counter for a new chord.
     chord_counters: Sequence[Callable[[], object]] = ()
     _errbacks: list[Callable[[], object]] = field(default_factory=list, init=False)
 
     def write(self) -> bool:
-        """Write the ending, and return True. If the delivery has changed, write nothing and return False.
-
-        After an error, this can be called again.
-        """
+        """Return False, and write nothing, if the delivery has changed. After an error, this can be called again."""
         connection = connections[entries.database()]
-        # `own_statements` limits the time of each statement. `read_committed` opens the transaction, if one is needed.
         with own_statements(), nullcontext() if self._is_one_statement else read_committed():
-            if not deliveries.end(self.delivery, self.ending):  # Another process has changed the row.
+            if not deliveries.end(self.delivery, self.ending):
                 return False
             with (
-                # Errbacks that Celery would call directly are collected for `call_errbacks`. The others are sent as
-                # tasks, through `_send_errbacks`.
                 internals.holding_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
                 # A result backend that calls `close_old_connections()` would undo this transaction on every try.
                 internals.replaced(connection, close=lambda: None),
-                origins.continuing(self.delivery),  # New messages inherit the delivery's `origin_at`.
+                origins.continuing(self.delivery),
             ):
                 self._tell_celery()
             # Celery catches some database errors. This raises if one of them has broken the transaction.
@@ -70,7 +60,6 @@ class Commit:
             call_hook(errback)
 
     def _tell_celery(self) -> None:
-        """Write the chord counters, the messages and the result, after clearing the results that are in the way."""
         # If this ending replaces a success, the old result is deleted, because most backends refuse to overwrite one.
         if self.delivery.state == State.SUCCESS:
             forget_result(self.request.task, self.request.id)
@@ -105,7 +94,7 @@ class Commit:
 
 
 def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object) -> None:
-    """Send the errbacks in a savepoint, and log a failure. An invalid errback must not undo the outcome."""
+    """An invalid errback must not undo the outcome."""
     try:
         with transaction.atomic(using=entries.database()):
             send(*args, **kwargs)
@@ -116,13 +105,12 @@ def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object)
 def call_hook(hook: Callable[..., object], *args: object, **kwargs: object) -> None:
     """Call the project's code after a commit, and log its errors, which can no longer change the outcome."""
     try:
-        with project_statements():  # The time limit for Orbit's own statements does not apply.
+        with project_statements():
             hook(*args, **kwargs)
     except Exception, SystemExit:
         _log.exception("A hook or errback failed after its task's outcome was stored.")
 
 
 def forget_result(task: Task, celery_id: str) -> None:
-    """Delete a result from the task's result backend, so that it reads as PENDING."""
     with suppress(NotImplementedError):  # The project has no result backend.
         task.backend.forget(celery_id)

@@ -1,8 +1,7 @@
-"""Masks a sensitive task's arguments in errors, logs and Celery's result backend, while the worker handles it.
+"""Masks a task's secret arguments while the worker handles it.
 
-The sender has marked the message with its *secrecy*. It is SENSITIVE if the task has Orbit's option `sensitive`, and
-the arguments are then masked in all those places. It is HIDDEN if the caller has left arguments out of `argsrepr` or
-`kwargsrepr`, the texts that Celery shows for them. Those arguments are masked only in the worker's reports to Orbit.
+Those of a SENSITIVE message are masked in errors, logs and Celery's result backend. Those of a HIDDEN one are masked
+only in the worker's reports to Orbit.
 """
 
 import copy
@@ -21,24 +20,21 @@ from orbit_sdk.shared.celery_calls import REPRS, signatures_in
 from orbit_sdk.worker.reporting.masking.scopes import also_masking, masked, masked_json, masks_logging
 from orbit_sdk.worker.reporting.masking.values import values_in
 
-_CANVAS = ("chain", "chord", "callbacks", "errbacks")  # the members of a request that carry later calls
+_CANVAS = ("chain", "chord", "callbacks", "errbacks")
 
 
 @contextmanager
 def concealing(request: Request) -> Iterator[None]:
     """Mask the request's secret arguments in the block. Use it to run the project's code or store the result."""
     secrecy = request.message.properties.get(SECRECY)
-    # The message of a sensitive task is unmarked if its sender did not know the task's options. The worker knows them
-    # and is already masking the logs, so `masks_logging()` is true for such a task.
+    # A sender that did not know the task's options has left the message unmarked, but the worker is masking logs.
     if secrecy == Secrecy.SENSITIVE or masks_logging():
-        request.request_dict.update(MASKED_REPRS)  # It replaces `argsrepr` and `kwargsrepr`.
+        request.request_dict.update(MASKED_REPRS)
         logging.getLogger("celery.app.trace").addFilter(_mask_data)
-        # `values_in` yields the texts to mask in a value.
         values = {value for arguments, _ in _calls(request) for value in values_in(arguments)}
         with (
-            passing_on(request.request_dict),  # Retries and replacements get the same secrecy.
+            passing_on(request.request_dict),
             also_masking(values, in_logging=True),
-            # These two functions wrap methods of the result backend. Each gets the original as its first argument.
             internals.intercepting_storage(request.task.backend, _store, prepare_exception=_prepare_exception),
         ):
             yield
@@ -50,8 +46,6 @@ def concealing(request: Request) -> Iterator[None]:
 
 
 def concealed[**P, T](function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
-    """Decorate a function whose first argument is a request, so that it runs inside `concealing`, with its tenant."""
-
     @wraps(function)
     def call(request: Request, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with concealing(request), tenants.activated_if_possible(request):
@@ -72,14 +66,13 @@ def _calls(request: Request) -> Iterator[tuple[list[Any], Mapping[str, Any]]]:
 def _hidden_values(request: Request) -> Iterator[str]:
     """Yield the argument values that `argsrepr` and `kwargsrepr` leave out."""
     for arguments, options in _calls(request):
-        # REPRS names the options `argsrepr` and `kwargsrepr`, so each is paired with what it describes.
         for args_or_kwargs, description in zip(arguments, map(options.get, REPRS), strict=True):
             if description is not None:
                 yield from (value for value in values_in(args_or_kwargs) if value not in str(description))
 
 
 def _mask_data(record: logging.LogRecord) -> bool:
-    """Mask a log record's `data`, in which Celery's tracer repeats the exception and its traceback."""
+    """Celery's tracer repeats the exception and its traceback in the record's `data`."""
     if masks_logging() and hasattr(record, "data"):
         record.data = masked_json(record.data)
     return True
@@ -96,7 +89,6 @@ def _store(
 
 
 def _prepare_exception(prepare: Callable[..., Any], *args: object, **kwargs: object) -> object:
-    """Prepare an exception for the result backend, with its arguments and attributes masked."""
     prepared = prepare(*args, **kwargs)
     if isinstance(prepared, dict):  # the form for serializers such as JSON
         return {**prepared, "exc_message": masked_json(list(prepared["exc_message"]))}

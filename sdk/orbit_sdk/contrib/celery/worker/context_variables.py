@@ -11,16 +11,12 @@ from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.handling.context import Context
 
-_thread = threading.local()  # Its attribute `kept` lists the (variable, value) pairs that the previous task left.
+_thread = threading.local()
 _UNSET = object()
 
 
 def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> object:
-    """Call `run` with the variables that the thread's previous task left, and keep those that this one leaves.
-
-    This applies only under `celery worker`. The variables that Orbit sets for an attempt must end with it, so they are
-    not kept.
-    """
+    """Under `celery worker`, restore the previous task's variables. Those that Orbit sets for an attempt end with it."""
     is_celery_worker = this_worker().has_celery_defaults
     if not is_celery_worker:
         return run(ctx, payload)
@@ -30,7 +26,6 @@ def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> objec
     try:
         return run(ctx, payload)
     finally:
-        # Keep what this task or an earlier one has set. The names of Orbit's own variables begin with "orbit_".
         _thread.kept = [
             (variable, value)
             for variable, value in copy_context().items()

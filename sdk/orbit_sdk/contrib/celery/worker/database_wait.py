@@ -21,9 +21,9 @@ from orbit_sdk.shared.stop_signals import stop_signals
 
 _log = logging.getLogger("orbit_sdk.celery")
 T = TypeVar("T")
-STEP_SECONDS = 2  # Each pause is this much longer than the one before.
+STEP_SECONDS = 2
 PAUSE_SECONDS_MAX = 30
-CONNECT_SECONDS = 10  # the timeout of one try to connect
+CONNECT_SECONDS = 10
 # These patterns match an error's text, because a code is not always available. libpq has none for a failure to connect.
 # And if the worker starts an Orbit server, it learns of that server's error only from the process's output. The numbers
 # are MySQL's codes for an unavailable database.
@@ -49,10 +49,7 @@ class DatabaseWait:
             _log.warning("Not waiting for the database: %s", str(error).strip())
 
     def retrying(self, step: Callable[[], T], pidfile: str | None = None) -> T:
-        """Call `step`, and repeat it while a database is down.
-
-        The `pidfile` exists during the wait, because `celery multi stop` needs it.
-        """
+        """Repeat `step` while a database is down. The `pidfile` exists meanwhile, because `celery multi stop` needs it."""
         with ExitStack() as stack:
             while True:
                 try:
@@ -66,12 +63,11 @@ class DatabaseWait:
                 with _exiting_on_signals():
                     if pidfile:
                         stack.callback(platforms.create_pidlock(pidfile).release)
-                        pidfile = None  # It is created only once.
+                        pidfile = None
                     _log.error("The database is not available. Trying again in %g seconds: %s", seconds, reason)
                     time.sleep(seconds)
 
     def _retries_max(self) -> float:
-        """Return how many retries Celery's settings allow for connecting to a broker at startup."""
         conf = self._app.conf
         may_retry = conf.broker_connection_retry_on_startup
         if may_retry is None:
@@ -82,13 +78,12 @@ class DatabaseWait:
 
 
 def _is_down(error: Exception) -> bool:
-    """Return whether the error shows a database that cannot be reached, rather than wrong settings."""
     text = str(error)
     return bool(_NOT_CONNECTED.search(text)) and not refuses_login(error) and not _MISCONFIGURED.search(text)
 
 
 def _connect() -> None:
-    """Open and close a connection to the outbox's database. Bypass any pool, which would hide why that fails."""
+    """Bypass any pool, which would hide why the connection fails."""
     probe = connections.create_connection(entries.database())
     if probe.vendor in ("postgresql", "mysql"):
         options = {name: value for name, value in probe.settings_dict["OPTIONS"].items() if name != "pool"}
@@ -99,12 +94,12 @@ def _connect() -> None:
 
 @contextmanager
 def _exiting_on_signals() -> Iterator[None]:
-    """Raise SystemExit in the block on a stop signal, with the status that a running worker would exit with."""
+    """Exit on a stop signal, with the status that a running worker would have."""
 
     def leave(number: int, frame: object = None) -> None:
         raise SystemExit(0 if number == signal.SIGTERM else 1)
 
-    # `stop_signals` appends a signal's number to `received`, and then calls the lambda. It does not cover SIGQUIT.
+    # `stop_signals` does not cover SIGQUIT.
     with stop_signals(lambda: leave(received[-1])) as received, ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
             previous_handler = signal.signal(signal.SIGQUIT, leave)

@@ -1,7 +1,7 @@
-"""Helps `settling.py` decide when to delete the `Delivery` of a sensitive task that did not succeed.
+"""Decides when to delete the delivery of a sensitive task that did not succeed.
 
-Orbit may erase a sensitive task's payload before Celery has been told the outcome, so the task's delivery keeps a copy
-of the message. The delivery therefore contains secrets, and is deleted once the task cannot run again.
+Orbit may erase the payload before Celery has been told the outcome, so the delivery keeps a copy of the message until
+the task cannot run again.
 """
 
 import json
@@ -15,15 +15,12 @@ from orbit_sdk.errors import NotFound
 
 
 def holds_secrets(delivery: Delivery) -> bool:
-    """Return whether the row stores a sensitive message or retry."""
-    # Both columns have a message as JSON. Only one that contains the property name SECRECY is worth parsing.
     stored = (text for text in (delivery.message, delivery.retry) if text and SECRECY in text)
     return any(Message.of_payload(json.loads(text)).secrecy == Secrecy.SENSITIVE for text in stored)
 
 
 def may_run_again(client: OrbitClient, delivery: Delivery) -> bool:
     """Return whether the delivery's outbox entry can be resent, or its first or its latest task can be replayed."""
-    # A delivery with a task ID has reached Orbit, so its entry no longer matters.
     entry = None if delivery.task_id else entries.find(delivery.reference)
     if entry is not None and entry.state != OutboxState.SENT:
         return not entry.has_ended_canceled

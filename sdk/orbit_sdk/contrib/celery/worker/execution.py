@@ -1,14 +1,6 @@
 """Runs one attempt of a Celery task, and turns its ending into what the worker reports to Orbit.
 
-`run_attempt` is the handler of every Celery task. It has four steps:
-
-1. It records this attempt in the message's `Delivery` (`_claim`), so that no earlier attempt can store an outcome.
-2. It discards the task if that is revoked or expired, and makes it wait if it has come too early.
-3. It lets `runs.Run` call the function and store the *ending*: the delivery's new state, with an `outcome`, which is
-   the result, the error or a reason.
-4. It reports the ending as any handler does: it returns a result, or raises `Fail` or, for a wait, `Suspended`.
-
-If no attempt gets to store an ending, a background job, the *follower* (`follower.py`), tells Celery later.
+The attempt first records itself in the delivery, so that no earlier attempt can store an outcome.
 """
 
 import time
@@ -53,13 +45,11 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
         return _report(ctx, deliveries.ending_of(delivery))
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, payload))
-    # `concealing` masks sensitive arguments in logs, errors and results.
     with concealing(request), tenants.activated(request, ctx):
         return _run_request(ctx, options, request, delivery)
 
 
 def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> object:
-    """Run the task and report its ending, unless it is revoked or expired, or must wait."""
     task = request.task
     with _waiting_out_errors(ctx):
         ending = _discard_if_revoked(ctx, request, delivery)
@@ -69,9 +59,7 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
         return _report(ctx, ending)
     _announce(request)
     run = Run(ctx, options, request, delivery)
-    # Celery's built-in task `chord_unlock` polls until a chord's members have ended, and then sends the chord's final
-    # task, its *body*. `continuing` dates that message from the time when the chord was sent, so that the same
-    # revocations apply to it.
+    # This task sends a chord's body, to which the revocations of the chord must apply.
     sends_chord_body = task.name == CHORD_UNLOCK
     with origins.continuing(delivery) if sends_chord_body else nullcontext():
         ending = run.to_end()
@@ -83,7 +71,7 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
-    first_run = deliveries.start_first(ctx, reference)  # This starts a delivery that has never run, without a lock.
+    first_run = deliveries.start_first(ctx, reference)
     if first_run is not None:
         return first_run
     with deliveries.locked(ctx, reference) as delivery:
@@ -99,12 +87,9 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
 
 @contextmanager
 def _waiting_out_errors(ctx: Context) -> Iterator[None]:
-    """Postpone the task if the block fails with an error that may pass, such as an outage.
-
-    The task's function has not begun, so that is safe for any task.
-    """
+    """Postpone the task after an error that may pass. Its function has not begun, so that is safe for any task."""
     try:
-        with own_statements():  # It limits the time of each statement.
+        with own_statements():
             yield
     except (Fail, LookupError, *CANNOT_BE_STORED):
         raise  # Waiting would not help.
@@ -115,17 +100,16 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
 
 
 def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
-    """End a task that is revoked or expired, and return that ending. Return None if the task may run."""
+    """Return None if the task may run."""
     # Celery's `expires` only prevents a start. It is checked here, because a deadline in Orbit stops running tasks too.
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
         return None
-    records.received(request)  # Celery's log line "Task … received"
+    records.received(request)
     return requests.revoke(request, delivery, requests.EXPIRED if is_expired else "revoked")
 
 
 def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
-    """Raise Suspended if the task's retry is not due yet, or if its `rate_limit` makes it wait."""
     if not is_in_worker():
         return  # `orbit_in_memory()` skips waits.
     due_at = _unreported_wait(ctx, request, delivery)
@@ -134,14 +118,14 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
         # Orbit records this error with the attempt. A retry of `chord_unlock` is only a poll, so it gets none.
         cause = Fail("Retry", "an earlier attempt asked for a retry, and then lost its worker")
         raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
-    ask_again_at = rate_limits.take_start(request.task)  # None if the task may start now
+    ask_again_at = rate_limits.take_start(request.task)
     if ask_again_at is not None:
         deliveries.end(delivery, Ending(State.WAITING))  # It is still due, so its queue's length includes it.
         raise Suspended(_until(ask_again_at), is_postponed=True)
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
-    """Return whether a revoke or a purge applies to the task. It does not apply to a replay that was made later."""
+    """A revoke or a purge does not apply to a replay that was made later."""
     revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
     if revoked_at is None:
         return False
@@ -150,10 +134,9 @@ def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
 
 
 def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> float | None:
-    """Return when the stored retry is due, if Orbit has started it early by mistake. Otherwise return None.
+    """Return when the stored retry is due, if Orbit has started it early by mistake.
 
-    For example, a task calls `self.retry(countdown=600)`, and its worker stores the retry in the delivery. If the
-    worker dies before it reports the wait, Orbit knows nothing of the ten minutes, and may start the task again sooner.
+    That happens if a worker stores `self.retry(countdown=600)` in the delivery, and dies before it reports the wait.
     """
     if delivery.retry is None or request.eta is None:
         return None
@@ -164,7 +147,7 @@ def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> floa
 
 
 def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
-    """Return whether Orbit knows of the retry. If so, an early start means that an operator has asked for it."""
+    """If Orbit knows of the retry, an early start means that an operator has asked for it."""
     # A worker before 1.8.0 did not record which attempt sent the retry, so the previous one is assumed.
     sent_by = deliveries.attempt_that_retried(delivery) or ctx.attempt - 1
     attempts = AttemptState(ctx).publisher.client.task_attempts(ctx.task.task_id)
@@ -174,36 +157,28 @@ def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
 
 
 def _announce(request: Request) -> None:
-    """Log that the task was received and send `task_received`, as Celery's consumer does."""
+    """Do what Celery's consumer does when it receives a task."""
     records.received(request)
     if internals.has_receivers(signals.task_received):
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
 
 def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> object:
-    """Return the ending's result, or raise the exception that makes Orbit fail, cancel or suspend the task.
-
-    `retry_of` is the error that caused a retry, which Orbit records with the attempt.
-    """
+    """Return the result, or raise the exception that makes Orbit fail, cancel or suspend the task."""
     if ending.state in (State.SUCCESS, State.IGNORED):
         return ending.outcome
-    if ending.state in (State.REVOKED, State.MOVED):  # MOVED: the retry went to another queue or broker.
+    if ending.state in (State.REVOKED, State.MOVED):
         _cancel(ctx, ending, retry_of)
-    if ending.due_at is None:  # The task has failed.
+    if ending.due_at is None:
         is_retried_by_policy = ending.state is State.WAITING
         raise Fail(**ending.outcome, retryable=is_retried_by_policy)
-    # The task has sent a retry or requeued its message, and runs again at `due_at`.
     if ending.retry is not None:
-        ctx.log.info("%s", ending.outcome)  # Celery's text, such as "Retry in 60s"
+        ctx.log.info("%s", ending.outcome)
     raise Suspended(_until(ending.due_at), retry_of=retry_of)
 
 
 def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
-    """End the running task as CANCELED in Orbit.
-
-    A worker cannot report that state unasked. So this requests a cancel, and then suspends the task. Orbit cancels
-    a suspended task that has such a request.
-    """
+    """A worker cannot report CANCELED unasked, but Orbit cancels a task that is suspended after a request to cancel."""
     try:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome, children=False)
     except PermissionDenied as error:
@@ -216,12 +191,10 @@ def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
 
 
 def _until(moment: float) -> dict[str, str]:
-    """Return the argument of `Suspended` for a wait until `moment`."""
     return {"until": format_instant(datetime.fromtimestamp(moment, UTC))}
 
 
 def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
-    """Return the handler that calls the task's `reconcile` function, or None if it has none. Raises ConfigError."""
     function = options.load_reconcile(task.run, takes_context=False)
     if function is None:
         return None
@@ -244,6 +217,6 @@ def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
 
 @contextmanager
 def _with_tenant(request: Request, ctx: Context, payload: Any) -> Iterator[None]:
-    """Activate the task's tenant for its reconcile function, which runs outside Celery's tracer."""
+    """A reconcile function runs outside the tracer, whose signals would activate the tenant."""
     with tenants.activated(request, ctx), tenants.activated_by_headers(request):
         yield

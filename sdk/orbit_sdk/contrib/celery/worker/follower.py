@@ -1,20 +1,15 @@
 """The follower: a background job that keeps Celery's results in step with Orbit's tasks.
 
-An attempt normally stores its own result. After a cancel, a crash or an operator's decision, no attempt does, and the
-result would stay open. The follower finds the `Delivery` rows of such tasks, and has `settling.py` *settle* each:
-compare it with the task, and tell Celery what is missing. It also deletes the rows that are no longer needed.
+To *settle* a delivery is to compare it with its task, and tell Celery what is missing. A round has three steps:
 
-Each delivery's `check_at` says when it is next settled. A round of the follower has three steps:
+- It reads the endings that Orbit has recorded. It deletes the delivery of each task whose success is stored, and makes
+  an urgent check due for the others.
+- It settles the deliveries that are due. Routine checks, which every delivery gets at growing intervals, cover what
+  has no ending, such as an outbox entry that Orbit refused.
+- If many tasks were canceled at once, it stores their results as a batch.
 
-1. It reads the endings that Orbit has recorded. It deletes the delivery of each task whose success is stored, and makes
-   an urgent check due for the others.
-2. It settles the deliveries that are due. Urgent checks come first. Routine checks, which every delivery gets at
-   growing intervals, cover what has no ending, such as an outbox entry that Orbit refused.
-3. If many tasks were canceled at once, it stores their results as a *batch*, through `mass_cancels.py`.
-
-Before it settles a delivery, a follower *claims* it by setting `check_at` to a time in the future. This is not Orbit's
-claim of a task: it only keeps other followers away from the row. The claim lasts while the row has that exact value. A
-new ending resets `check_at`, and so ends the claim. If the follower dies, the check becomes due again.
+A follower *claims* a delivery by setting `check_at` to a time in the future. The claim lasts while the row has that
+exact value, so a new ending, which resets `check_at`, ends it. If the process dies, the check becomes due again.
 """
 
 import logging
@@ -55,11 +50,11 @@ ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
 YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
-PRUNE_SECONDS = 3600.0  # between two deletions of old revocations, the rows that record Celery's `revoke()` calls
+PRUNE_SECONDS = 3600.0
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
 _MAY_NOT_HAVE_RUN = (TaskState.CANCELED, TaskState.EXPIRED)
-_DUE_NOW = 0.0  # a `check_at` that is due at once, before all others
+_DUE_NOW = 0.0
 # The bounds of the time until the next check, in seconds. Within them, it grows with the delivery's age.
 _PAUSES = {
     NextCheck.SOON: (0.5, 30.0),
@@ -70,32 +65,30 @@ _PAUSES = {
 
 
 class Follower:
-    """The job in one worker. A lease lets one worker at a time follow, but it is safe if several do."""
+    """A lease lets one worker at a time run this job, but it is safe if several do."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app
         self._client = client
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
-        self._routine_at = 0.0  # the monotonic time of the next round of routine checks
-        self._prune_at = 0.0  # the same, for pruning revocations
+        self._routine_at = 0.0
+        self._prune_at = 0.0
         self._foreign: list[str] = []  # the names of the tasks whose endings are left to other followers
         # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is claimed.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
     def run(self, stopping: threading.Event) -> None:
-        """Read the endings and run the due checks, until `stopping` is set."""
         next_round = partial(self._run_round_or_stand_by, stopping)
         with closing(self._lease):
             poll(
                 stopping,
                 next_round,
-                "update Celery's results",  # It completes the log message "This worker cannot …".
+                "update Celery's results",
                 release=release_pooled_connections,
                 shares_connection=True,
             )
 
     def _run_round_or_stand_by(self, stopping: threading.Event) -> float:
-        """Run a round unless another process has the lease. Return the seconds until the next call."""
         pause = in_turn(self._lease, partial(self._run_round, stopping))
         # No other process knows the batches that this one has claimed, so it finishes them without the lease.
         if self._lease.is_standby and self._settle_batch():
@@ -103,7 +96,6 @@ class Follower:
         return pause
 
     def _run_round(self, stopping: threading.Event) -> float:
-        """Read a page of endings, settle due deliveries, and settle a batch. Return the seconds to the next round."""
         ending_count = self._read_endings()
         has_more_checks = self._settle_due(stopping)
         is_behind = has_more_checks or bool(self._batches) or ending_count == ENDINGS_MAX
@@ -121,13 +113,12 @@ class Follower:
         return BUSY_SECONDS if ending_count else IDLE_SECONDS
 
     def catch_up(self) -> None:
-        """Read endings and settle deliveries until nothing urgent is left. A `--burst` worker calls this, not `run`."""
+        """Work until nothing urgent is left. A `--burst` worker calls this instead of `run`."""
         never_stopping = threading.Event()
         while self._read_endings() == ENDINGS_MAX or self._settle_batch() or self._settle_due(never_stopping):
             pass
 
     def _read_endings(self) -> int:
-        """Handle and confirm a page of endings, and return their number."""
         page = endings.watch(self._client, EndingKind.CELERY, skipped_handlers=self._foreign)
         if page:
             self._handle_endings(page)
@@ -138,7 +129,6 @@ class Follower:
         return len(page)
 
     def _handle_endings(self, page: Sequence[Ending]) -> None:
-        """Delete the deliveries that agree with a success, and make an urgent check due for the others."""
         latest = {ending.task_id: ending for ending in sorted(page, key=lambda ending: int(ending.revision))}
         canceled_task_ids = {ending.task_id for ending in latest.values() if ending.event_type is EventType.CANCELED}
         if len(canceled_task_ids) >= revocations.BATCH_MIN:
@@ -161,7 +151,6 @@ class Follower:
                 references_to_check.add(unlinked_reference)
         if agreeing_references:
             statements.delete(Delivery, agreeing_references)
-        # `bulk.change` locks the deliveries with these references in parts, and calls the function with each part.
         bulk.change(references_to_check, partial(bulk.update, is_urgent=True, check_at=_DUE_NOW))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
@@ -175,7 +164,6 @@ class Follower:
         handled_task_ids = {row.task_id for row in entry_by_reference.values()}
 
         def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
-            """Claim and return the deliveries that a batch can settle. Take the others out of `handled_task_ids`."""
             waiting = []
             for delivery in locked:
                 canceled_id = entry_by_reference[delivery.reference].task_id
@@ -197,7 +185,6 @@ class Follower:
         return handled_task_ids
 
     def _settle_batch(self) -> bool:
-        """Store the results of the oldest batch. Return False if there is none."""
         if not self._batches:
             return False
         entry_ids, claimed_until = self._batches.popleft()
@@ -210,18 +197,14 @@ class Follower:
         return True
 
     def _reference_if_never_begun(self, ending: Ending) -> str | None:
-        """Fetch the task, and return the reference in its payload, if it has one.
-
-        A delivery learns its task's ID from the first attempt. So if a task was canceled before any attempt, only its
-        payload leads to the delivery. No request is made for a task that has succeeded, which has had an attempt.
-        """
+        """If a task was canceled before any attempt, only its payload leads to its delivery."""
         if ending.event_type is not EventType.SUCCEEDED:
             with suppress(NotFound):  # The task was pruned.
                 return reference_in(task_with_payload(self._client, ending.task_id).payload)
         return None
 
     def _settle_due(self, stopping: threading.Event) -> bool:
-        """Settle some deliveries whose checks are due, and prune revocations. Return whether more may be urgent."""
+        """Return whether more checks may be urgent."""
         due = Delivery.objects.filter(check_at__lte=time.time()).order_by("check_at").values_list("pk", "check_at")
         # For `is_urgent=True`, Django would write no comparison, and SQLite would not use the index.
         due_checks = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])
@@ -238,7 +221,6 @@ class Follower:
         return is_behind
 
     def _settle_delivery(self, reference: str, check_at: float) -> None:
-        """Claim and settle one delivery. Then delete it, or schedule its next check."""
         row = Delivery.objects.filter(reference=reference)
         claimed_until = time.time() + CLAIM_SECONDS
         # The update finds no row if another follower, or a new ending, has changed `check_at`.
@@ -281,9 +263,5 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """Return whether a canceled delivery needs no check before its task is pruned.
-
-    A delivery that stores a sensitive message does need checks, because it must be deleted once Orbit has erased the
-    payload. The stored JSON of such a message contains the property name SECRECY.
-    """
+    """A delivery that stores a sensitive message still needs checks, to be deleted once Orbit has erased the payload."""
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

@@ -1,9 +1,7 @@
-"""Lets a task keep running after its lease is lost, and records how it ends.
+"""Lets a plain task keep running after its lease is lost, because stopping it would only destroy its work.
 
-This applies to a *plain* task, which nothing would repeat or reconcile, so that stopping it would only destroy its
-work. Once the lease has expired, Orbit makes the task UNKNOWN, and accepts only a success as a late report. Any other
-ending, such as a failure or a retry, must be stored in the `Delivery`. The *follower*, a background job, reads it there
-and resolves the task.
+Orbit then makes the task UNKNOWN, and accepts only a success as a late report. Any other ending must be stored in the
+delivery, where the follower reads it.
 """
 
 import json
@@ -27,11 +25,10 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report
 
 OUTAGE_SECONDS_MAX = 900.0  # for which an ending waits for the database
-PROBE_SECONDS = 1.0  # between two tries to reach the database
+PROBE_SECONDS = 1.0
 
 
 def is_plain(task: Task) -> bool:
-    """Return whether the task has no safe retry policy, no `atomic` and no `reconcile`."""
     options = submission_options(task)
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     return not (is_safe or options.atomic or options.reconcile)
@@ -49,15 +46,11 @@ def outlives_lease(task: Task, ctx: Context) -> bool:
 
 
 def should_stop(task: Task, ctx: Context) -> bool:
-    """Return whether the attempt is canceled, for any reason but the loss of a lease that it may outlive."""
     return ctx.cancelled and not (ctx.cancel_reason == "LEASE_LOST" and outlives_lease(task, ctx))
 
 
 def wait_out_outage(ended_at: float) -> bool:
-    """Wait until the database answers, and return whether it was unavailable.
-
-    The wait ends OUTAGE_SECONDS_MAX after `ended_at`, the monotonic time at which the task ended.
-    """
+    """Wait until the database answers, and return whether it was unavailable. `ended_at` is a monotonic time."""
     was_unavailable = False
     while time.monotonic() < ended_at + OUTAGE_SECONDS_MAX:
         try:
@@ -81,7 +74,6 @@ def alert_follower(ctx: Context) -> None:
         return
     try:
         with own_statements():
-            # A `check_at` of 0 is due at once.
             Delivery.objects.filter(pk=reference_in(ctx.task.payload)).update(is_urgent=True, check_at=0.0)
     except DatabaseError as error:
         ctx.log.warning("the task may stay UNKNOWN until its next routine check: %s", error)
@@ -90,10 +82,7 @@ def alert_follower(ctx: Context) -> None:
 def record_kill(task: Task, ctx: Context, report: Report) -> None:
     """Store the ending of a task that a hard time limit or `terminate` has killed, if its report may come too late.
 
-    The worker calls this with its `report` for Orbit (`library.py` registers it).
-
-    Normally Orbit gets the report, and the follower then tells Celery. After a database outage or a lost lease, the
-    task may already be UNKNOWN, and Orbit would refuse the report.
+    After a database outage or a lost lease, the task may already be UNKNOWN, and Orbit would refuse the report.
     """
     try:
         had_outage = wait_out_outage(ended_at=time.monotonic())

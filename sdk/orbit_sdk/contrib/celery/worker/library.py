@@ -1,12 +1,4 @@
-"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name.
-
-`manage.py orbit` knows nothing of Celery, and reaches it only through `CeleryTasks`. It enters `running` when the
-process starts, calls `register` when it creates its worker, and enters `serving` while that worker runs. Beside the
-worker, it runs `follow` as a background job.
-
-Most of the work is left to the *controller* (`controller.py`). That object replaces Celery's worker: it reads
-Celery's settings, sends its signals and starts its children.
-"""
+"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name."""
 
 import logging
 import threading
@@ -41,12 +33,9 @@ _log = logging.getLogger("orbit_sdk.celery")
 
 
 class CeleryTasks:
-    """Implements `TaskLibrary`, through which the Django worker runs another library's tasks beside its own.
+    """Implements `TaskLibrary`, through which `manage.py orbit` reaches Celery. The methods may raise ConfigError."""
 
-    The methods may raise ConfigError.
-    """
-
-    version = VERSION  # of all its handlers
+    version = VERSION
     # The worker logs this if a task has no handler.
     advice = "Add its module to Celery's setting `imports`, or deploy the code that defines it, and restart the worker."
 
@@ -56,10 +45,7 @@ class CeleryTasks:
         queues: Iterable[str] = (),
         through: Callable[..., object] | None = None,
     ) -> None:
-        """Only `celery worker` passes arguments: its running controller, its queues and, for the solo pool, `through`.
-
-        `through` gets each handler with its arguments, and calls it in the main thread.
-        """
+        """Only `celery worker` passes arguments. For the solo pool, `through` calls each handler in the main thread."""
         self._controller = controller
         self._queues = set(queues)
         self._through = through
@@ -77,39 +63,34 @@ class CeleryTasks:
         return [options_of(task) for task in all_tasks(self._app).values()]
 
     def register(self, handlers: Handlers) -> None:
-        """Add a handler for each task."""
         in_children = self._controller is None or self._controller.has_children
         for name, task in list(all_tasks(self._app).items()):
             options = options_of(task)
             attempt = partial(run_attempt, task, options)
-            run = partial(keeping_variables, attempt)  # It carries context variables over from the previous task.
+            run = partial(keeping_variables, attempt)
             register(
                 handlers,
                 run if self._through is None else partial(self._through, run),
                 name=name,
                 version=VERSION,
                 options=TaskOptions(process=in_children).over(options),  # This `process` overrides the task's own.
-                load=partial(load_in_child, name),  # A child process calls this to get the same handler.
+                load=partial(load_in_child, name),
                 reconcile=reconciler_for(task, options),
             )
-            # A plain task has no safe retry policy, `atomic` or `reconcile`. Stopping it would only destroy its work,
-            # so it keeps running after its lease is lost.
             if late_endings.is_plain(task):
                 handlers.let_outlive_lease(name, VERSION, partial(late_endings.record_kill, task))
 
     def set_up_supervisor(self) -> None:
-        """Prepare a process that only supervises workers."""
         prepare_tasks(self._app)
         set_up_logging(self._app)
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
-        """Return a context for the life of a `manage.py orbit` process. Entering it may fork."""
+        """Entering the context may fork."""
         self._controller = ManagedController(self._app, concurrency)
         return self._controller.running()
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
-        """Surround the worker's run with Celery's signals, and with the job that wakes rate-limited tasks early."""
         assert self._controller is not None
         self._warn_about_long_tasks(worker.drain_timeout)
         shorten = partial(shorten_waits, self._app, worker, client)
@@ -117,7 +98,6 @@ class CeleryTasks:
             yield
 
     def _warn_about_long_tasks(self, drain_timeout: float) -> None:
-        """Warn if the longest time limit of any task exceeds the time that a shutdown waits."""
         limits = {name: task.time_limit or task.soft_time_limit or 0 for name, task in self._app.tasks.items()}
         # Among equal limits, the warning names one of the project's tasks rather than a built-in one.
         longest = max(limits, key=lambda name: (float(limits[name]), not name.startswith("celery.")))
@@ -126,14 +106,10 @@ class CeleryTasks:
             _log.warning(message, longest, limits[longest], drain_timeout)
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
-        """Keep Celery's results in step with Orbit's tasks. This is a background job."""
         Follower(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
-        """Return the IDs of the queues with tasks that have begun and are unfinished, such as rate-limited ones.
-
-        The worker uses this to discover queues to serve, because the list of READY tasks does not show such tasks.
-        """
+        """Return the queues of tasks that have begun and wait, such as rate-limited ones, which are not READY."""
         started_rows = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
         queue_ids = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
         for task_id in started_rows.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
@@ -142,12 +118,7 @@ class CeleryTasks:
         return queue_ids
 
     def catch_up(self, client: OrbitClient) -> None:
-        """Do once what `follow` keeps doing. `--burst` calls this instead."""
         Follower(self._app, client).catch_up()
 
     def wait_for_polls(self, client: OrbitClient) -> None:
-        """Wait for the next run of Celery's `chord_unlock` tasks, before `--burst` exits.
-
-        Such a task polls until a chord's members have ended, and only then sends the chord's final task.
-        """
         chord_polls.wait_for_next(client)

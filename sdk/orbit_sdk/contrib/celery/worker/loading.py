@@ -28,10 +28,6 @@ from orbit_sdk.worker.running.django_project import load_django_project
 
 
 def set_up(index: int, kind: str = "Fork") -> None:
-    """Give the child its name, signal handlers and logging, and send `worker_process_init`.
-
-    `index` is the child's place in the pool, from 0. `kind`, "Fork" or "Spawn", begins its name, as in Celery.
-    """
     from orbit_sdk.contrib.celery.worker import time_limits
 
     app, hostname = celery_app(), this_worker().hostname
@@ -40,9 +36,9 @@ def set_up(index: int, kind: str = "Fork") -> None:
     multiprocessing.current_process().name = name
     internals.name_child(name, index)
     platforms.set_mp_process_title("celeryd", hostname=hostname)
-    guard_connections()  # It keeps Orbit's own statements from hanging on a dead connection.
+    guard_connections()
     internals.forbid_waiting_for_results()
-    time_limits.handle_signals()  # The worker interrupts a task with SIGUSR1 and SIGUSR2.
+    time_limits.handle_signals()
     # SIGQUIT asks for a cold stop. The child ignores it, because the worker decides how such a stop ends a task.
     signal.signal(signal.SIGQUIT, lambda number, frame: None)
     app.loader.init_worker_process()
@@ -54,10 +50,7 @@ def set_up(index: int, kind: str = "Fork") -> None:
 
 
 def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Iterable[str], index: int) -> None:
-    """Load the project and its tasks in a spawned child, and then call `set_up`.
-
-    As in Celery, the signals of the worker's startup are not sent again.
-    """
+    """As in Celery, the signals of the worker's startup are not sent again."""
     this_process.identity = worker
     this_process.app = find_app(app_path) if app_path else None
     load_django_project()
@@ -79,7 +72,7 @@ def log_like_worker(app_path: str | None, level: int | str, file: str | None, ho
         return
     app = find_app(app_path) if app_path else celery_app()
     is_set_up_by_project = app.log.setup(level, file, hostname=hostname)
-    LogFile(file, hostname).connect()  # It makes Orbit's own warnings reach the file.
+    LogFile(file, hostname).connect()
     if file is not None and app.conf.worker_redirect_stdouts and not is_set_up_by_project:
         log_printed_text(app.conf.worker_redirect_stdouts_level)
     if own_handlers and app.conf.worker_hijack_root_logger:  # Celery's setup has then removed the project's handlers.
@@ -89,12 +82,9 @@ def log_like_worker(app_path: str | None, level: int | str, file: str | None, ho
 
 
 def prepare_tasks(app: Celery) -> None:
-    """Make the tasks runnable in a process that neither has a `Controller` nor was forked from one.
-
-    A `Controller` is Orbit's form of Celery's worker object, which otherwise prepares the tasks.
-    """
-    all_tasks(app)  # It imports the modules that define tasks.
-    internals.adopt_shared_tasks(app)  # It adds the shared tasks that were defined after the app was finalized.
+    """Make the tasks runnable in a process that neither has a controller nor was forked from one."""
+    all_tasks(app)
+    internals.adopt_shared_tasks(app)
     internals.leave_connections_to_orbit()
     app.loader.init_worker()
     internals.prepare_tracing(app, this_worker().hostname)
@@ -102,7 +92,6 @@ def prepare_tasks(app: Celery) -> None:
 
 @cache
 def load_in_child(name: str) -> HandlerFunction:
-    """Return the handler of the Celery task `name`, in the child process that runs it."""
     from orbit_sdk.contrib.celery.worker.execution import run_attempt
 
     task = all_tasks(celery_app())[name]

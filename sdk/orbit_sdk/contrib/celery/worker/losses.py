@@ -1,8 +1,6 @@
 """Decides what the worker reports for a Celery task whose child process has reported nothing.
 
-The pool of children calls `report` with a `Loss`: the child did not start (NOT_STARTED), has died (DIED), or was killed
-by a shutdown (INTERRUPTED). The task's `Delivery` shows whether the function was running at that moment. If it was not,
-the task can simply run again. If it was, the task's options decide.
+If the delivery shows that the function was not running, the task can simply run again. Otherwise, its options decide.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -33,11 +31,7 @@ def report(
 ) -> Report | None:
     """Return the report for an attempt whose child is lost, or None to let its lease expire.
 
-    - The task runs again after a wait if it was not running, or if a shutdown interrupted it and it is safe to repeat.
-      The wait uses none of its retries.
-    - With `fails_plain_tasks`, a task whose child has died fails with WORKER_LOST, as it does in Celery. That applies
-      only to a *plain* task, which has no safe retry policy, no `atomic` and no `reconcile`.
-    - Any other loss is reported as for a task of Orbit's own.
+    With `fails_plain_tasks`, a plain task whose child has died fails, as it does in Celery.
     """
     try:
         was_running = loss is not Loss.NOT_STARTED and _was_running(ctx)
@@ -57,23 +51,18 @@ def report(
         wait = Suspended({"until": format_instant(until)}, is_postponed=True)
         return report_of_exception(wait, asked_to_stop=False, with_traceback=False)
     if not was_running:
-        short_wait = postponed(ctx, message)  # the exception with which a handler asks to run again later
+        short_wait = postponed(ctx, message)
         return report_of_exception(short_wait, asked_to_stop=False, with_traceback=False)
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
-    # If the attempt's lease is already lost, the child's death is taken to be a consequence of that. The task then does
-    # not fail with WORKER_LOST.
+    # If the lease is already lost, the child's death is taken to be a consequence of that.
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
 
 
 def _requeue(ctx: Context) -> None:
-    """Mark the delivery as waiting again.
-
-    The task then counts in its queue's length again, so an autoscaler sees that a worker is needed.
-    """
+    """Make the task count in its queue's length again, so that an autoscaler sees that a worker is needed."""
     attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
-    # This unsaved object describes the row as it should be. `end` changes the row only if it matches.
     running = Delivery(reference=reference_in(ctx.task.payload), state=State.RUNNING, **attempt)
     try:
         with own_statements():
@@ -85,16 +74,11 @@ def _requeue(ctx: Context) -> None:
 
 
 def _was_running(ctx: Context) -> bool:
-    """Return whether the delivery is RUNNING under this attempt.
-
-    If not, the task has either not begun, or has already stored its outcome in the delivery. In the second case, the
-    next attempt reports that outcome without running the task.
-    """
+    """If not, the task has not begun, or has stored an outcome that the next attempt reports without running it."""
     row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
     try:
         with own_statements(), read_committed():
-            # This takes SQLite's write lock, and `select_for_update` locks the row elsewhere. Either waits for a commit
-            # that the child sent before it died.
+            # The lock waits for a commit that the child sent before it died.
             entries.begin_writing(row.db)
             columns = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
     finally:

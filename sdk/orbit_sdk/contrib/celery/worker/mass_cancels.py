@@ -1,11 +1,7 @@
 """Stores Celery's results for a batch of canceled tasks.
 
-The *follower* (`follower.py`) calls it. That is the background job that tells Celery how tasks have ended in Orbit.
-
-Storing each result alone would take a request to Orbit and a transaction. A batch instead reads the messages from the
-outbox, stores many results per transaction, and sends `task_revoked` after each commit.
-
-A task in a *canvas* (a chain or a chord) is the exception, and ends in a transaction of its own.
+Storing each result alone would take a request to Orbit and a transaction. A batch reads the messages from the outbox,
+stores many results per transaction, and sends `task_revoked` after each commit.
 """
 
 from collections.abc import Sequence
@@ -34,11 +30,9 @@ RESULTS_PER_TRANSACTION = 50
 
 
 def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
-    """End the waiting deliveries of these outbox entries as REVOKED, and send `task_revoked` for each.
+    """End the waiting deliveries of these outbox entries as REVOKED. Errors of the result backend pass through.
 
-    The follower has *claimed* the deliveries for this batch, by setting their `check_at` to the time `claim`. If a
-    delivery has another `check_at` now, something else has happened to its task, and it is skipped. Errors of the
-    result backend pass through.
+    A delivery whose `check_at` is no longer `claim` is skipped, because something else has happened to its task.
     """
     _Batch(app, client, entry_ids, claim).settle()
 
@@ -54,23 +48,20 @@ class _Batch:
         sent = OutboxEntry.objects.using(self._connection.alias).filter(pk__in=entry_ids)
         columns = ("key", "task_id", "request", "created_at")
         rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
-        # After a restore of Orbit's database, a task that a cancel causes to be sent, such as an errback, may already
-        # have run. It is submitted with a *restore token*, a mark that makes Orbit run it only if that is safe.
-        # `_finish` applies the token with `inheriting`.
+        # After a restore of Orbit's database, a task that a cancel sends, such as an errback, may already have run.
         restored = RestoredEntries(client)
         self._restore_tokens = {
             reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()
         }
         self._task_ids = {reference: row.task_id for reference, row in rows.items()}
         self._submission_texts = {reference: row.request for reference, row in rows.items()}
-        self._requests: dict[str, Request] = {}  # `_end_locked` adds Celery's requests, and `_finish` takes them out.
+        self._requests: dict[str, Request] = {}
 
     def settle(self) -> None:
         references = list(self._task_ids)
         with own_statements():
             for start in range(0, len(references), RESULTS_PER_TRANSACTION):
                 part = references[start : start + RESULTS_PER_TRANSACTION]
-                # `change_parts` locks the waiting deliveries, calls `_end_locked`, commits, and yields its result.
                 for committed in bulk.change_parts(part, self._end_locked, only_waiting=True):
                     self._finish(committed)
 
@@ -89,17 +80,14 @@ class _Batch:
         return readable
 
     def _read_request_if_claimed(self, delivery: Delivery) -> None:
-        """Build Celery's request from the outbox entry, unless the delivery has changed since the follower's claim."""
         reference = delivery.reference
         submission = decode(self._submission_texts[reference])
-        # A `task_id` of "" means that no attempt has begun.
         is_claimed = delivery.check_at == self._claim and delivery.task_id in ("", self._task_ids[reference])
         # The payload of a sensitive task may have been erased from its entry, and then has no reference.
         if is_claimed and reference_in(submission.get("payload")) is not None:
             self._requests[reference] = Settlement(self._app, self._client, delivery).request_in(submission)
 
     def _finish(self, committed: list[Delivery]) -> None:
-        """After the commit, send the signals of the ended deliveries, and end each one that is in a canvas."""
         # Ending a task in a canvas can raise an error. Those tasks come last, so the others still get their signals.
         for delivery in sorted(committed, key=self._has_canvas):
             reference = delivery.reference
@@ -108,7 +96,7 @@ class _Batch:
                 if _is_in_canvas(request):
                     Settlement(self._app, self._client, delivery).run_canceled(self._task_ids[reference], request)
                 else:
-                    with slow_hooks.watching(request, reference):  # It reports receivers that are slow.
+                    with slow_hooks.watching(request, reference):
                         _announce(request)
 
     def _has_canvas(self, delivery: Delivery) -> bool:
@@ -116,16 +104,12 @@ class _Batch:
 
 
 def _is_in_canvas(request: Request) -> bool:
-    """Return whether the task is in a chain or a chord.
-
-    Its ending may then lock a chord's counter or send messages, so it needs its own transaction.
-    """
+    """The ending of such a task may lock a chord's counter or send messages, so it needs its own transaction."""
     return bool(request.request_dict.get("chain") or request.request_dict.get("chord"))
 
 
 @concealed
 def _store_result(request: Request) -> None:
-    """Store REVOKED in Celery's result backend. The decorator masks a sensitive task's arguments meanwhile."""
     context = internals.context_of(request)
     request.task.backend.mark_as_revoked(request.id, "revoked", request=context, store_result=request.store_errors)
 

@@ -22,25 +22,22 @@ from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
-CONNECT_SECONDS = 0.2  # between two checks while the worker is not connected to Orbit
-REVIEW_SECONDS = 1.0  # between two checks while it is connected
-RECORD_SECONDS = 5.0  # between two heartbeats
+CONNECT_SECONDS = 0.2
+REVIEW_SECONDS = 1.0
+RECORD_SECONDS = 5.0
 FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
 
 
 class Presence:
-    """Keeps this worker's `Worker` row up to date. `run` is a background job, which `controller.py` starts."""
-
     def __init__(self, app: Celery, worker: ExtensibleWorker, client: OrbitClient) -> None:
         self._app = app
         self._worker = worker
         self._client = client
         self._name = this_worker().name
         self._queue_names: dict[str, str] = {}  # by queue ID
-        # Celery's hooks can run on after their task has ended. For each task with a slow hook, this maps the task's
-        # reference to its start time and process ID.
+        # For each task with a slow hook, this maps the reference to the start time and the process ID.
         self._in_hooks: dict[str, tuple[float, int]] = {}
-        self._recorded_at = -math.inf  # the monotonic time of the latest heartbeat
+        self._recorded_at = -math.inf
         self._started_at = time.time()
 
     @property
@@ -50,15 +47,14 @@ class Presence:
 
     def run(self, stopping: threading.Event) -> None:
         with closing(job_connection):
-            poll(stopping, self._check, "answer pings")  # The text completes the log message "This worker cannot …".
+            poll(stopping, self._check, "answer pings")
 
     def _check(self) -> float:
-        """Record the worker if that is due or its slow hooks have changed. Return the seconds until the next check."""
         earlier, self._in_hooks = self._in_hooks, slow_hooks.review()
         if not self._worker.connected:
             return CONNECT_SECONDS
         if self._in_hooks != earlier or time.monotonic() >= self._recorded_at + RECORD_SECONDS:
-            with job_connection.borrowed():  # The background jobs share one database connection.
+            with job_connection.borrowed():
                 self._record()
         return REVIEW_SECONDS
 
@@ -71,11 +67,7 @@ class Presence:
             _log.warning("control.ping() does not list this worker yet: %s", error)
 
     def _record(self) -> None:
-        """Record a heartbeat and the worker's description.
-
-        On SQLite, heartbeats go to a file instead of the row. Readers still skip a row whose `seen_at` is old, so the
-        row gets a `seen_at` in the future. It is written again when that time has passed or the description changes.
-        """
+        """On SQLite, heartbeats go to a file. Readers still skip a row with an old `seen_at`, so it gets a future one."""
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
             self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}
         description = {
@@ -95,7 +87,6 @@ class Presence:
         self._recorded_at = time.monotonic()
 
     def _store(self, description: str, *, seen_at: float) -> None:
-        """Update the worker's row. If there is none, delete the rows of workers that were killed, and insert it."""
         if Worker.objects.filter(name=self._name).update(description=description, seen_at=seen_at):
             return
         for killed in Worker.objects.filter(seen_at__lt=time.time() - FORGET_SECONDS):
@@ -108,7 +99,6 @@ class Presence:
         return self._client.get_queue(queue_id).name if name == queue_id else name
 
     def end(self) -> None:
-        """Remove the worker from the list."""
         try:
             with own_statements():
                 Worker.objects.filter(name=self._name).delete()

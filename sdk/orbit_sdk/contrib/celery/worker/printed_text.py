@@ -18,6 +18,5 @@ class _LoggedStream(LoggingProxy):
 
 
 def log_printed_text(level: int | str) -> None:
-    """Send what this process prints to Celery's log, as `worker_redirect_stdouts` does in the worker."""
     sys.stdout = _LoggedStream(sys.stdout, level)
     sys.stderr = _LoggedStream(sys.stderr, level)

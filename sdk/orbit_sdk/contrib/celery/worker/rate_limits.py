@@ -1,13 +1,8 @@
 """Enforces Celery's `rate_limit` by spacing the starts of a task evenly, across all workers.
 
-With the limit "6/m", one call may start every 10 seconds, which is the *interval*. The task's `RateLimit` row has the
-earliest time for the next call, `next_start`. Each call that starts moves that time on by one interval.
-
-A call that comes too early goes back to Orbit with a *turn*: a time at which to ask again. (This is not the turn of a
-round robin.) If three calls arrive together, the first starts, and the others get turns in 10 and 20 seconds. Turns are
-one interval apart, so that a backlog does not ask all at once. The row's `next_turn` is the next turn to give out.
-
-A turn can prove later than necessary. A background job, `shorten_waits`, then has Orbit wake the calls earlier.
+With the limit "6/m", one call may start every 10 seconds, which is the *interval*. A call that comes too early goes
+back to Orbit with a *turn*: a time at which to ask again. Turns are one interval apart, so that a backlog does not ask
+all at once.
 """
 
 import threading
@@ -26,13 +21,13 @@ from orbit_sdk.encoding.wire import post
 from orbit_sdk.worker.worker import Worker
 
 SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
-WAIT_SECONDS_MAX = 3600.0  # No turn is further away than this.
+WAIT_SECONDS_MAX = 3600.0
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
 CLOCK_SKEW_SECONDS_MAX = 30.0  # how far the clock of the worker that stored `next_start` may be ahead
-# The pause between two checks of `shorten_waits`. In a check, Orbit moves waiting calls to the starts of the next 15
-# seconds (the server's HORIZON_US). This pause is shorter, so that no start is left unused.
+# Each check moves waiting calls to the starts of the next 15 seconds (the server's HORIZON_US). This pause is shorter,
+# so that no start is left unused.
 CHECK_SECONDS = 10.0
-# The pause after a check that has moved at least ADVANCED_MANY calls, because more of them probably remain.
+# The pause after a check that has moved many calls, because more probably remain.
 CATCH_UP_SECONDS = 1.0
 ADVANCED_MANY = 100
 
@@ -45,11 +40,11 @@ def take_start(task: Task) -> float | None:
     interval = _interval(task)
     if not interval:
         return None
-    digest = reference_of(task.name)  # the row's primary key
+    digest = reference_of(task.name)
     row = RateLimit.objects.filter(name_digest=digest)
     RateLimit.objects.bulk_create([RateLimit(name_digest=digest)], ignore_conflicts=True)
-    with read_committed():  # a transaction
-        entries.begin_writing(row.db)  # SQLite ignores `select_for_update`, so this takes its write lock.
+    with read_committed():
+        entries.begin_writing(row.db)
         limit = row.select_for_update().get()
         now = time.time()
         start = _next_start(limit, interval, now)
@@ -58,8 +53,7 @@ def take_start(task: Task) -> float | None:
             row.update(next_turn=turn + interval)
             return turn
         was_idle = now > limit.next_start + LATE_SECONDS_MAX
-        # If the task was idle, nobody came for the turns that were given out, so those calls are gone. `next_turn` is
-        # then reset, so that new calls do not wait behind them. Otherwise the turns still count, and it stays.
+        # After an idle time, the calls that got turns are gone, and new calls must not wait behind them.
         next_turn = min(limit.next_turn, now) if was_idle else limit.next_turn
         row.update(next_start=start + interval, next_turn=next_turn)
     time.sleep(max(0.0, start - time.time()))
@@ -74,7 +68,6 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
     tasks_by_digest = {reference_of(name): task for name, task in app.tasks.copy().items()}
 
     def check() -> float:
-        """Advance the waiting calls of each limited task, and return the seconds until the next check."""
         since = time.time() - WAIT_SECONDS_MAX
         recent_limits = [
             limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks_by_digest
@@ -107,16 +100,11 @@ def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) 
 
 
 def _interval(task: Task) -> float:
-    """Return the seconds between two starts, or 0 without a limit."""
     per_second = 0 if task.app.conf.worker_disable_rate_limits else rate(task.rate_limit)
     return 1 / per_second if per_second else 0.0
 
 
 def _next_start(limit: RateLimit, interval: float, now: float) -> float:
-    """Return the earliest time at which the task may start.
-
-    A stored start is normally at most one interval away. One that is much further is ignored, because it dates from a
-    lower limit. Otherwise, after a change from "1/h" to "10/s", the next call could still wait for an hour.
-    """
+    """Ignore a stored start that dates from a lower limit, or a change from "1/h" to "10/s" could take an hour."""
     is_outdated = not interval or limit.next_start > now + interval + CLOCK_SKEW_SECONDS_MAX
     return now if is_outdated else max(now, limit.next_start)

@@ -11,7 +11,7 @@ _request_log = logging.getLogger("celery.worker.request")
 
 
 def received(request: Request) -> None:
-    """Log "Task … received", in the format that Celery or the project has set."""
+    """The project may have replaced the format."""
     if _strategy_log.isEnabledFor(logging.INFO):
         arguments = {"args": request.argsrepr, "kwargs": request.kwargsrepr}
         data = {"id": request.id, "name": request.name, "eta": request.eta, **arguments}

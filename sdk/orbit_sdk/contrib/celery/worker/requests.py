@@ -1,11 +1,6 @@
 """Builds Celery's `Request` for a delivery, and tells Celery about the endings that its tracer does not see.
 
-The tracer is Celery's wrapper around a task's function, which stores the result and calls the hooks. For a revoke, a
-hard time limit or a lost worker, `revoke` and `fail` do that instead.
-
-A request's *canvas* is what follows its task: the rest of a chain, a chord and callbacks. `@concealed` masks a task's
-sensitive arguments in whatever the decorated function logs or stores. A `Commit` writes the delivery and Celery's
-result in one transaction, unless the delivery's row has changed since it was read.
+Those are a revoke, a hard time limit and a lost worker.
 """
 
 from contextlib import suppress
@@ -28,11 +23,11 @@ from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
 
-EXPIRED = "expired"  # the `reason` with which `revoke` ends a task whose `expires` has passed
+EXPIRED = "expired"
 
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
-    """Build the request for a message. Raises Fail if it cannot be decoded, or if `accept_content` forbids that."""
+    """Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
     kombu_message = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
         request = Request(kombu_message, app=task.app, task=task, hostname=this_worker().hostname)
@@ -45,17 +40,15 @@ def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
 
 
 def request_without_body(task: Task, message: Message) -> Request:
-    """Build a request with no arguments and no canvas, which is enough to store an unreadable message's result."""
+    """This is enough to store an unreadable message's result."""
     empty: tuple[object, ...] = ((), {}, {})
     return Request(message.as_kombu([]), app=task.app, task=task, body=empty, decoded=True)
 
 
 def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
-    """Remove from the request the parts of its canvas that an earlier run has dealt with.
+    """An earlier success has sent the chain and the callbacks, and a chord has counted any earlier ending.
 
-    An earlier success has sent the chain and the callbacks. Any earlier ending, even a failure, has been counted by the
-    chord, which must count each member only once. If the member is a chain, a failure has been counted for its later
-    steps too, so the chord is also removed from those.
+    If the chord's member is a chain, a failure has been counted for its later steps too.
     """
     if delivery.has_succeeded:
         request.update(chain=None, callbacks=None)
@@ -66,9 +59,8 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
 
 
 def reopen(task: Task, payload: Any, delivery: Delivery, task_id: str) -> None:
-    """Give the delivery to the replay `task_id`, and clear the results of the earlier run."""
     with read_committed():
-        if deliveries.reopen(delivery, task_id):  # False if another process has changed the row
+        if deliveries.reopen(delivery, task_id):
             _forget_outcome(task, payload, delivery)
 
 
@@ -90,7 +82,6 @@ def _forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
 
 
 def failure_of(error: BaseException) -> Ending:
-    """Return the FAILURE ending for an exception, with its code, message and traceback."""
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"traceback": truncated_traceback(error)}
     return Ending(State.FAILURE, {"code": report.code, "message": clean_message(report.message), "details": details})
@@ -101,7 +92,7 @@ def fail(request: Request, delivery: Delivery, error: Exception) -> None:
     """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if the row has changed."""
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
-        with slow_hooks.watching(request, delivery.reference):  # It reports hooks that are slow.
+        with slow_hooks.watching(request, delivery.reference):
             commit.call_errbacks()
             announce_failure(request, error)
             records.failed_outside_tracer(request, error)

@@ -23,15 +23,12 @@ from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.worker.outcomes import Fail
 
 _MARK = "__celery__"
-NOT_KEPT = "INVALID_RESULT"  # the error code of a task whose value is needed, but was replaced with a note
+NOT_KEPT = "INVALID_RESULT"
 IGNORED = {_MARK: "ignored"}
 
 
 def stored(request: Request, value: object) -> Any:
-    """Return the result as JSON for Orbit, or a note if it is too large or cannot be serialized.
-
-    This raises no error for either, because Orbit's limits must not fail a task that has done its work.
-    """
+    """Return a note if the result is too large or cannot be serialized. That must not fail a task that has worked."""
     # A later task needs the value as its argument, even if the result is ignored.
     has_successor = any(request.request_dict.get(name) for name in ("chain", "callbacks", "chord"))
     if value is None or (internals.ignores_result(request) and not has_successor):
@@ -43,8 +40,7 @@ def stored(request: Request, value: object) -> Any:
         return {_MARK: {"omitted": f"a {type(value).__name__} that {backend.serializer} cannot serialize"}}
     if content_type == JSON:
         plain = json.loads(data)
-        # `fits_orbit` says whether Orbit would accept the value and give it back unchanged. A value that has the mark
-        # itself would be misread, so it is wrapped too.
+        # A value that has the mark itself would be misread, so it is wrapped too.
         if fits_orbit(plain, RESULT_BYTES_MAX) and not (isinstance(plain, dict) and _MARK in plain):
             return plain
     body = base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
@@ -71,7 +67,6 @@ def restored(request: Request, result: Any) -> Any:
 
 
 def require_complete(result: Any) -> None:
-    """Raise Fail if `stored` has replaced the value with a note."""
     match result:
         case {"__celery__": {"omitted": reason}}:
             raise Fail(NOT_KEPT, f"Orbit cannot keep the task's result, which is {reason}")

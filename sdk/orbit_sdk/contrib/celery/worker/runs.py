@@ -1,14 +1,4 @@
-"""Calls a task's function with its time limits and Orbit's options, and stores its ending despite short outages.
-
-`execution.py` creates a `Run` for each attempt, and calls `to_end`. The base class `Trace` then runs Celery's *tracer*,
-the wrapper that calls a task's hooks and stores its result. Along the way, `Trace` calls three methods of `Run`:
-
-- `_store_progress`, when the tracer wants to store the state STARTED or RETRY.
-- `_result_of`, to call the task's function.
-- `_write`, to commit the *ending*: the state and outcome in which the run leaves its delivery.
-
-If the ending cannot be stored, a background job, the *follower* (`follower.py`), tells Celery later.
-"""
+"""Calls a task's function with its time limits and Orbit's options, and stores its ending despite short outages."""
 
 import time
 from collections.abc import Callable
@@ -53,13 +43,12 @@ class Run(Trace):
         self._options = options
 
     def to_end(self) -> Ending:
-        """Run the task and return its ending. Raises Unknown if a retry or a replacement could not be stored.
+        """Raises Unknown if a retry or a replacement could not be stored, because its message exists only in this
+        process.
 
-        The messages of a retry or a replacement exist only in this process, so they are then lost. The follower can
-        store any other ending later, from the attempt's report to Orbit.
+        The follower can store any other ending later, from the attempt's report to Orbit.
         """
         try:
-            # The task waits for a database connection instead of failing at once, until `should_stop` returns True.
             with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
                 ending = self.run()
         except time_limits.Terminated:
@@ -67,30 +56,26 @@ class Run(Trace):
             raise
         finally:
             close_caches()
-        late_endings.alert_follower(self._ctx)  # If the lease was lost, only the follower can report the ending.
-        # The base class collects in `_own` the messages from `retry()` and `replace()`. MOVED means a retry in another
-        # queue or broker.
+        late_endings.alert_follower(self._ctx)
         has_retry_or_replacement = bool(self._own) or ending.state is State.MOVED
         if has_retry_or_replacement and not self.is_committed:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """Store STARTED or RETRY, and only log a failure, because nothing depends on those states."""
+        """Only log a failure, because nothing depends on STARTED or RETRY."""
         connection = connections[entries.database()]
         try:
-            # Inside a transaction, a savepoint keeps a failure from breaking it. Otherwise, the statements get a time
-            # limit.
+            # A savepoint keeps a failure from breaking the task's transaction.
             with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():
                 store()
         except Exception as error:  # Each result backend has its own errors.
             self._ctx.log.warning("storing the state %s for Celery failed: %r", state, error)
 
     def _result_of(self, function: Callable[[], object]) -> object:
-        """Call the function under its time limits. Turn an error that Orbit's policy will retry into PolicyRetry."""
+        """Turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
         # After a hard timeout, Celery delivers an `acks_late` task again, unless the task acknowledges its timeouts.
-        # Orbit then makes the timeout retryable, as it does for a task with a safe retry policy.
         acknowledges_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
         retries_timeout = self._retries_failures or bool(task.acks_late and not acknowledges_timeout)
         call_with_limits = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
@@ -98,11 +83,11 @@ class Run(Trace):
             if self._options.atomic:
                 return self._call_atomic(self._options.atomic, call_with_limits)
             return call_with_limits()
-        except TaskPredicate, Fail:  # Celery's Retry, Ignore and Reject, and Orbit's Fail, already say what follows.
+        except TaskPredicate, Fail:
             raise
         except Exception as error:
             if self._retries_failures:
-                wait_after_error(self._ctx, self._options, error)  # It may postpone the task during a database outage.
+                wait_after_error(self._ctx, self._options, error)
                 if self._has_attempts_left():
                     raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
             raise
@@ -112,8 +97,8 @@ class Run(Trace):
 
         If an earlier attempt has committed, the function is not called, and the value is restored from that record.
         """
-        # The record stores a JSON copy of the value, but Celery should get the original object where possible. This
-        # list has a (copy, original) pair for each call that has returned. The transaction may be tried more than once.
+        # The record stores a JSON copy of the value, but Celery should get the original object where possible. The
+        # transaction may be tried more than once.
         copies_and_originals: list[tuple[Any, object]] = []
 
         def call() -> object:
@@ -130,15 +115,15 @@ class Run(Trace):
 
         may_repeat = partial(may_repeat_atomic, self._ctx, self._options)
         recorded_result = run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)
-        committed_copy = decode(encode_text(recorded_result))  # as plain JSON values, like the other copies
+        committed_copy = decode(encode_text(recorded_result))
         for result, value in copies_and_originals:
-            if result == committed_copy:  # This attempt has committed, so the original object is still at hand.
+            if result == committed_copy:
                 return value
         return results.restored(self._request, committed_copy)
 
     @property
     def _retries_failures(self) -> bool:
-        """Whether Orbit retries the task after an exception. `acks_late` and `atomic` repeat it only after a crash."""
+        """`acks_late` and `atomic` repeat a task only after a crash."""
         return self._options.retry is not None and self._options.retry.mode == RetryMode.SAFE
 
     def _has_attempts_left(self) -> bool:
@@ -150,10 +135,7 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """Write `commit`, which is an ending with its result and messages, in several tries. Return whether it worked.
-
-        If this gives up, Orbit still gets the outcome, and the follower passes it on to Celery later.
-        """
+        """If this gives up, Orbit still gets the outcome, and the follower passes it on to Celery later."""
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]
@@ -161,11 +143,10 @@ class Run(Trace):
             reset_connections()  # The task has left a transaction open, which would swallow the commit.
         ended_at = time.monotonic()
         for pause in COMMIT_PAUSES:
-            is_later_try = pause > 0  # Only the first try has no pause.
+            is_later_try = pause > 0
             if is_later_try:
                 time.sleep(pause)
-                # During a long outage the lease expires. A task that may outlive its lease is not run again, and only
-                # this process knows its ending. That ending is therefore worth a long wait for the database.
+                # Nothing runs such a task again, and only this process knows its ending, so that is worth a long wait.
                 if late_endings.outlives_lease(self._request.task, self._ctx):
                     late_endings.wait_out_outage(ended_at)
             try:

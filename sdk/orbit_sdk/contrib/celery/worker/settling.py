@@ -1,17 +1,6 @@
 """Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision.
 
-In those cases, no attempt has stored the final result. A background job, the *follower* (`follower.py`), runs a
-`Settlement` for each `Delivery` that is due for a check. The settlement looks up the delivery's task, and acts on what
-it finds:
-
-- The call has not left the outbox. If it was canceled or refused there, that becomes Celery's result.
-- The task was replayed. The delivery is reopened for the replay.
-- The task is UNKNOWN. If the lost attempt has stored in the delivery how it ended, that outcome is reported to Orbit.
-- The task has ended. Orbit's final state wins, and replaces any result that Celery already has.
-
-`TaskState` is the state of Orbit's task, `State` is that of the delivery, and `states` has Celery's names.
-`requests.revoke` and `requests.fail` end the delivery, store Celery's result and call the hooks. They do nothing if
-the row has changed meanwhile.
+Orbit's final state wins, and replaces any result that Celery already has.
 """
 
 import enum
@@ -64,8 +53,8 @@ _RECORDED = "The attempt recorded its outcome in the project's database."
 class NextCheck(enum.Enum):
     """When the follower checks a delivery again. NEVER makes it delete the row."""
 
-    SOON = enum.auto()  # Something has just changed, or is about to.
-    ROUTINE = enum.auto()  # Nothing is expected, so the checks become rare.
+    SOON = enum.auto()
+    ROUTINE = enum.auto()
     AFTER_RETENTION = enum.auto()  # once Orbit has pruned the task, which can be replayed until then
     UNTIL_ERASED = enum.auto()  # often, so that the row is deleted soon after a sensitive payload is erased
     NEVER = enum.auto()
@@ -80,14 +69,10 @@ class Settlement:
         self._delivery = delivery
 
     def run(self) -> NextCheck:
-        """Settle the delivery, and return when to check it next.
-
-        A finished delivery that stores a sensitive message is kept only while its task can be resent or replayed.
-        """
+        """Return when to check next. A sensitive message is kept only while its task can be resent or replayed."""
         delivery = self._delivery
         next_check = self._compare()
-        # No more changes are expected in two cases. AFTER_RETENTION means that the task has ended. ROUTINE for a
-        # delivery that has ended means that its task is missing from Orbit, or has not ended there.
+        # ROUTINE for a delivery that has ended means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
         if is_finished and erasure.holds_secrets(delivery):
@@ -95,16 +80,14 @@ class Settlement:
         return next_check
 
     def _compare(self) -> NextCheck:
-        """Find the delivery's current task, act on its state, and return when to check again."""
         delivery = self._delivery
         entry = None if delivery.task_id else entries.find(delivery.reference)
         if entry is not None and entry.state != OutboxState.SENT:
             return self._settle_unsent(entry)
         # A restore can give the task a new ID, but its reference stays.
         task = self._find(delivery.task_id) or self._find(delivery.reference)
-        # The delivery is an *orphan* if Orbit no longer has its task. That is also so if task A was replayed as B, the
-        # delivery has moved to B, and B has been pruned. The reference then finds A, whose old outcome must not be told
-        # to Celery.
+        # If the task was replayed and the replay has been pruned, the reference finds the original task, whose old
+        # outcome must not be told to Celery.
         if task is None or task.replayed_as == delivery.task_id:
             is_old_orphan = time.time() > delivery.starts_at + ORPHAN_SECONDS
             return NextCheck.NEVER if is_old_orphan else NextCheck.ROUTINE
@@ -114,20 +97,18 @@ class Settlement:
                 return NextCheck.SOON
             return NextCheck.NEVER
         if not delivery.task_id and not delivery.has_ended:
-            is_linked = deliveries.link(delivery, task.task_id)  # It stores the task's ID, unless the row has changed.
+            is_linked = deliveries.link(delivery, task.task_id)
             # The task may have ended just now, when its ending could not yet find the delivery by ID. So read it again.
             return self._compare() if is_linked else NextCheck.SOON
         current_id = task.replayed_as or task.task_id
-        if current_id != delivery.task_id:  # The task has been replayed, so the delivery moves to the replay.
+        if current_id != delivery.task_id:
             requests.reopen(self._celery_task(task.handler), task.payload, delivery, current_id)
             return NextCheck.SOON
         if task.state is TaskState.UNKNOWN:
             self._resolve_unknown(task)
         if not task.ended:
             return NextCheck.ROUTINE
-        # After a restore of Orbit's database, the tasks that this ending sends, such as the rest of a chain, may
-        # already have run. `inheriting` gives them this task's *restore token*, a mark that makes Orbit run them only
-        # if that is safe.
+        # After a restore of Orbit's database, the tasks that this ending sends may already have run.
         with inheriting(restore_token_of(task)):
             return self._settle_ended(task)
 
@@ -149,7 +130,6 @@ class Settlement:
             requests.revoke(request, delivery, "revoked")
 
     def request_in(self, submission: dict[str, Any]) -> Request:
-        """Build the delivery's request from the submission in its outbox entry."""
         return self._request(submission["handler"], submission["payload"])
 
     def _find(self, task_id: str) -> Task | None:
@@ -159,14 +139,13 @@ class Settlement:
             return None
 
     def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
-        """Settle a delivery whose outbox entry has not reached Orbit. End it if that was canceled or refused."""
+        """End the delivery if its outbox entry was canceled or refused."""
         delivery = self._delivery
         # The entry has yet to be sent, or its cancel is not final yet.
         if entry.state == OutboxState.PENDING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))
-            # The token keeps the tasks that this ending sends from running twice after a restore.
             with inheriting(RestoredEntries(self._client).token_of(entry.request, entry.created_at)):
                 if entry.has_ended_canceled:
                     requests.revoke(request, delivery, "revoked")
@@ -205,7 +184,6 @@ class Settlement:
             _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, ending.state, error)
 
     def _settle_ended(self, task: Task) -> NextCheck:
-        """Tell Celery the final state of Orbit's task, unless the delivery already agrees with it."""
         delivery = self._delivery
         if delivery.state in (*_AGREEING[task.state], *_LEFT_TO_OTHERS):
             return NextCheck.NEVER if task.state is TaskState.SUCCEEDED else NextCheck.AFTER_RETENTION
@@ -229,7 +207,6 @@ class Settlement:
         return NextCheck.SOON  # A late attempt may have changed the delivery first.
 
     def _terminating_signal(self, request: Request) -> int:
-        """Return the signal of a `revoke(terminate=True)` that applies to the running delivery, or else 0."""
         if self._delivery.state != State.RUNNING:
             return 0
         revocation = revocations.find(request.id, self._delivery.tenant)
@@ -248,16 +225,12 @@ class Settlement:
 
 
 class _KnownSuccess(Trace):
-    """Tells Celery that a task has succeeded, without calling the task's function.
-
-    Celery's *tracer* is its wrapper around that function. This class runs the tracer with Orbit's result in place of
-    the call, so that the tracer stores the result, calls the hooks, and continues a chain or chord (the *canvas*).
-    """
+    """Runs the tracer with Orbit's result in place of the call, so that it calls the hooks and continues the canvas."""
 
     def __init__(self, request: Request, delivery: Delivery, result: Any) -> None:
         super().__init__(request, delivery)
         self._result = result
-        self._error: Exception | None = None  # `_write` sets it, and `tell` raises it.
+        self._error: Exception | None = None
 
     def tell(self) -> bool:
         """Store the success and continue the canvas. Return False if the delivery has changed."""
@@ -268,15 +241,9 @@ class _KnownSuccess(Trace):
         return self.is_committed
 
     def _result_of(self, function: Callable[[], object]) -> object:
-        """Return Orbit's result. `Trace` calls this where the tracer would call the task's function."""
         return results.restored(self._request, self._result)
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """Skip the tracer's write of STARTED.
-
-        That write comes before the commit, which alone checks that the delivery is unchanged. So it could overwrite a
-        result that a late attempt has just stored.
-        """
         if state != states.STARTED:
             store()
 
@@ -306,7 +273,6 @@ def _is_restored(task: Task) -> bool:
 
 
 def _exception_of(task: Task) -> Exception:
-    """Return the exception to store in Celery's result for a task that has failed in Orbit."""
     error = task.error
     if error is None:
         exception = TaskError("the task failed")

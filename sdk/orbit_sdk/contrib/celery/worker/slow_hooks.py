@@ -1,12 +1,10 @@
-"""Tracks the hooks, signal receivers and errbacks that run after a task's ending, which no time limit stops.
+"""Tracks the hooks and errbacks that run after a task's ending, which no time limit stops.
 
-A hook that hangs occupies a slot although its task has ended, so nothing would show why the worker is busy. `watching`
-records a `_Watch` while hooks run. `presence.py` regularly calls `review`, which finds the slow ones. Their tasks then
-appear in `inspect().active()`, and the log names a task whose hooks overrun its time limit.
+A hook that hangs occupies a slot although its task has ended. So tasks with slow hooks appear in `inspect().active()`,
+and the log names those that overrun their time limit.
 
-`review` runs in the worker's process, but hooks usually run in a child. The child therefore sends the worker a copy of
-its `_Watch` as the attempt's *overseer*: an object that the worker calls several times a second until the attempt ends.
-Those calls keep the copy on the worker's list.
+`review` runs in the worker's process, but hooks usually run in a child, which therefore sends the worker a copy of its
+`_Watch` as the attempt's overseer.
 """
 
 import logging
@@ -29,13 +27,11 @@ SILENCE_SECONDS = 1.0  # If the worker has not called a child's overseer for thi
 
 @dataclass(eq=False)
 class _Watch:
-    """The running hooks of one delivery."""
-
     reference: str
-    label: str  # the task's name and Celery ID, for the log
+    label: str
     pid: int
     started_at: float  # of the task, from which its time limit counts
-    slow_at: float  # from when the hooks count as slow
+    slow_at: float
     limit_seconds: float
     ends_at: float = math.inf  # when `review` drops the copy of a child's watch, unless it is called again
 
@@ -77,15 +73,12 @@ def review() -> dict[str, tuple[float, int]]:
             if now >= watch.started_at + watch.limit_seconds:
                 message = "Task %s has passed its time limit (%gs) in a hook, which keeps running in process %d."
                 _log.error(message, watch.label, watch.limit_seconds, watch.pid)
-                watch.limit_seconds = math.inf  # It is logged only once.
+                watch.limit_seconds = math.inf
     return slow
 
 
 def _limit_of(request: Request) -> float:
-    """Return the task's hard time limit, or else its soft one, or else infinity.
-
-    Invalid limits are skipped, because a task that has failed for such a limit still calls its hooks.
-    """
+    """Invalid limits are skipped, because a task that has failed for such a limit still calls its hooks."""
     hard, soft = request.time_limits or (None, None)
     task, worker = request.task, this_worker()
     limits = (hard, task.time_limit, worker.time_limit, soft, task.soft_time_limit, worker.soft_time_limit)

@@ -1,8 +1,4 @@
-"""Gives the signals that reach `celery worker` the meaning that they have in Celery.
-
-The controller's `shutdown` records the stop that is in progress: the signal's name, "Warm" or "Cold", and the exit
-status. To *drain* is to take no new tasks and stop once the running ones have ended. `drain_within` adds a deadline.
-"""
+"""Gives the signals that reach `celery worker` the meaning that they have in Celery."""
 
 import os
 import signal
@@ -18,10 +14,7 @@ DISCONNECT_SECONDS = 3.0  # how long a forced exit waits for the worker to stop
 
 
 class Stops:
-    """Handles the signals that stop the worker.
-
-    A warm stop waits for running tasks. A cold one kills their processes after `worker_soft_shutdown_timeout`.
-    """
+    """A warm stop waits for running tasks. A cold one kills their processes after `worker_soft_shutdown_timeout`."""
 
     def __init__(self, controller: Controller, worker: ExtensibleWorker) -> None:
         self._controller = controller
@@ -29,22 +22,21 @@ class Stops:
         self._received: dict[int, DuplicateFilter] = {}  # Signals differ in meaning, so each has its own filter.
 
     def install(self) -> None:
-        """Install the signal handlers. The worker must already be running."""
+        """The worker must already be running."""
         numbers = [*STOP_SIGNALS, signal.SIGQUIT]
         # SIGHUP restarts the worker. A terminal also sends it when it closes, which must not cause a restart.
-        if not os.isatty(1):  # 1 is standard output.
+        if not os.isatty(1):
             numbers.append(signal.SIGHUP)
         for number in numbers:
             signal.signal(number, self._handle)
-        install_cry_handler()  # Celery's handler for SIGUSR1, which prints all stacks
-        install_rdb_handler()  # Celery's handler for SIGUSR2, which can open its remote debugger
+        install_cry_handler()
+        install_rdb_handler()
 
     @property
     def is_requested(self) -> bool:
         return bool(self._received)
 
     def _handle(self, number: int, frame: object) -> None:
-        """Stop cold on SIGQUIT or a second SIGINT, and otherwise warm. REMAP_SIGTERM makes SIGTERM act as SIGQUIT."""
         is_remapped = number == signal.SIGTERM and os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
         is_second_interrupt = number == signal.SIGINT and number in self._received
         is_first = not self.is_requested
@@ -78,10 +70,7 @@ class Stops:
             self._worker.drain()
 
     def _exit_with_tasks(self) -> None:
-        """End the process and its running tasks.
-
-        This exits from the signal handler, because a task of the solo pool occupies the main thread.
-        """
+        """Exit from the signal handler, because a task of the solo pool occupies the main thread."""
         self._worker.drain_within(0.0)
         try:
             self._worker.join(DISCONNECT_SECONDS)

@@ -28,13 +28,13 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.overseers import set_overseer
 
-HARD_LIMIT = TimeLimitExceeded.__name__  # the error code of a task that has exceeded its hard limit
+HARD_LIMIT = TimeLimitExceeded.__name__
 EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is killed
 KILL_SECONDS_MAX = 30.0  # how long a child that has unwound waits to be killed
 LOOKUP_SECONDS = 1.0  # between two reads of the `Revocation`, once the task is canceled or has lost its lease
 
-_interruptible = threading.Event()  # set while a task's function runs
-_terminated = threading.Event()  # set once Terminated has been raised in it
+_interruptible = threading.Event()
+_terminated = threading.Event()
 
 
 class Terminated(SystemExit):
@@ -42,10 +42,7 @@ class Terminated(SystemExit):
 
 
 def handle_signals() -> None:
-    """Install a child's handlers, which interrupt a task only while its function runs.
-
-    Celery terminates with SIGTERM. This uses SIGUSR2, because a service manager sends SIGTERM to every process.
-    """
+    """Celery terminates with SIGTERM. This uses SIGUSR2, because a service manager sends SIGTERM to every process."""
 
     def interrupt(number: int, frame: object) -> None:
         if not _interruptible.is_set():
@@ -60,10 +57,7 @@ def handle_signals() -> None:
 
 
 def call_limited(request: Request, function: Callable[[], object], *, retries_timeout: bool) -> object:
-    """Call a task's function under its time limits. `retries_timeout` makes a hard timeout retryable.
-
-    After Terminated, the caller must wait until the worker kills this process.
-    """
+    """After Terminated, the caller must wait until the worker kills this process."""
     hard, soft = request.time_limits
     hard = hard or request.task.time_limit or this_worker().time_limit or math.inf
     soft = soft or request.task.soft_time_limit or this_worker().soft_time_limit or math.inf
@@ -80,7 +74,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
     _terminated.clear()
     try:
         _interruptible.set()
-        set_overseer(overseer)  # It sends the overseer to the worker.
+        set_overseer(overseer)
         return function()
     finally:
         _interruptible.clear()
@@ -91,10 +85,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
 
 @dataclass
 class _Overseer:
-    """Watches one task from the worker's process, which calls it several times a second.
-
-    The fields that end in `_at` are times of the monotonic clock, and infinity means never.
-    """
+    """Watches one task from the worker's process. The fields that end in `_at` are monotonic times."""
 
     celery_id: str
     tenant: str | None
@@ -103,7 +94,7 @@ class _Overseer:
     hard_seconds: float
     retries_timeout: bool
     soft_seconds: float = math.inf
-    look_up_at: float = 0.0  # of the next read of the task's revocation
+    look_up_at: float = 0.0
     revoked_with: int = 0  # the revocation's signal that has been acted on; 0 is none
     report: Report | None = None  # what Orbit will be told, once it is decided that the child is killed
     kill_at: float = math.inf
@@ -116,24 +107,22 @@ class _Overseer:
             details = {"seconds": self.hard_seconds}
             self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
             records.hard_limit_exceeded(self.hard_seconds, ctx.task.handler, self.celery_id)
-        # A revoke reaches the worker as a requested cancel, but only while the task has its lease. So the overseer
-        # looks for a revocation after a requested cancel, and also after the lease is lost.
+        # A revoke reaches the worker as a requested cancel, but only while the task has its lease.
         if self.report is None and ctx.cancel_reason in ("REQUESTED", "LEASE_LOST") and now >= self.look_up_at:
             self.look_up_at = now + LOOKUP_SECONDS
             self._follow_revocation(ctx, pid)
         if self.report is None and now >= self.soft_at:
-            self.soft_at = math.inf  # The soft limit is signaled only once.
+            self.soft_at = math.inf
             records.soft_limit_exceeded(self.soft_seconds, ctx.task.handler, self.celery_id)
             _send(pid, signal.SIGUSR1)
         return self.report if now >= self.kill_at else None
 
     def _follow_revocation(self, ctx: Context, pid: int) -> None:
-        """Look up the task's revocation, and act on its signal unless that has been done."""
         try:
             with own_statements():
                 revocation = revocations.find(self.celery_id, self.tenant)
         except DatabaseError as error:
-            self.look_up_at = time.monotonic() + 10 * LOOKUP_SECONDS  # Back off during an outage.
+            self.look_up_at = time.monotonic() + 10 * LOOKUP_SECONDS
             ctx.log.warning("cannot read whether the task must be terminated: %s", error)
             return
         finally:
@@ -144,12 +133,11 @@ class _Overseer:
         if revocation.signal == signal.SIGUSR1:
             _send(pid, signal.SIGUSR1)
         elif revocation.signal == signal.SIGKILL:
-            self.report, self.kill_at = Report("CANCELED"), 0.0  # The child is killed at once.
+            self.report, self.kill_at = Report("CANCELED"), 0.0
         elif revocation.signal:  # 0 is a revoke without `terminate`, which lets the task finish.
             self._terminate(pid, Report("CANCELED"))
 
     def _terminate(self, pid: int, report: Report) -> None:
-        """Make the task unwind, and have its process killed with `report` after EXIT_SECONDS."""
         self.report, self.kill_at = report, time.monotonic() + EXIT_SECONDS
         _send(pid, signal.SIGUSR2)
 

@@ -1,18 +1,9 @@
-"""Runs Celery's tracer so that a run's result, the tasks that follow it and its `Delivery` commit together.
+"""Runs Celery's tracer so that a run's result, the tasks that follow it and its delivery commit together.
 
-The *tracer* is Celery's wrapper around a task's function. It calls the function, sends the *successors* (a chain's next
-task and the callbacks), stores the result, and calls the hooks. A crash between those steps could send a successor
-twice, or leave a task without its result. `Trace` therefore intercepts the steps:
-
-1. It defers the successors. It also defers the task's *own* messages, which are those from `retry()` and `replace()`.
-2. It catches the tracer's call of the result backend, such as `mark_as_done`. That call shows the *ending*: the state
-   and outcome in which the run leaves its delivery. The call is kept as the function `store`.
-3. It writes the ending, the deferred messages and `store` in one transaction (`commits.py`).
-4. It lets the tracer go on to the hooks and signals, but only if that transaction has committed.
-
-Sometimes the tracer stores nothing, as after `Ignore`. The ending is then committed once the tracer has returned.
-
-`states` has Celery's states, and `State` has those of a delivery.
+The tracer calls the function, sends the *successors* (a chain's next task and the callbacks), stores the result, and
+calls the hooks. A crash between those steps could send a successor twice, or leave a task without its result. So
+`Trace` defers the successors, and the task's *own* messages from `retry()` and `replace()`. At the tracer's call of the
+result backend, it writes everything in one transaction. The hooks run only if that has committed.
 """
 
 import abc
@@ -55,21 +46,15 @@ class _NotCommitted(BaseException):
 
 
 class _Phase(enum.Enum):
-    """How far a pass has come, which decides what happens to a message or a call of the result backend."""
-
     TRACER = enum.auto()  # before the function, or after it has raised an exception
-    FUNCTION = enum.auto()  # The task's function is running.
+    FUNCTION = enum.auto()
     RETURNED = enum.auto()  # The function has returned, so what the tracer sends now is a successor.
     COMMITTING = enum.auto()  # The commit is being written, or its errbacks are being called.
     COMMITTED = enum.auto()  # The ending is stored, so only hooks and signals remain.
 
 
 class Trace(abc.ABC):
-    """One pass through the tracer.
-
-    The subclass `Run` calls the task's function in an attempt. The subclass `_KnownSuccess` (`settling.py`) skips the
-    function, and only tells Celery of a success that Orbit has already recorded.
-    """
+    """One pass through the tracer."""
 
     def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
@@ -82,22 +67,16 @@ class Trace(abc.ABC):
         # For each chord among the successors, the call that makes the result backend begin to count its members.
         self._chords: list[Callable[[], object]] = []
         self._started_at = time.time()
-        self._hook_watch = ExitStack()  # While it is open, hooks that are slow are reported.
+        self._hook_watch = ExitStack()
 
     def run(self, *, is_start: bool = True) -> Ending:
-        """Run the tracer and return the ending. `is_committed` then says whether that was stored.
-
-        `is_start=False` skips the task's hook `before_start`, which could refuse a task whose result is already known.
-        """
+        """Return the ending. `is_committed` then says whether that was stored."""
         methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
-        # While `backend_calls` is entered, each of these methods of the result backend is replaced by the given
-        # function, which receives the original method before the call's own arguments.
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
         )
         try:
             with sending.intercepted_by(self._defer_message), backend_calls, self._hook_watch:
-                # The tracer calls the task's function through `_call`. Both values are None after a success.
                 state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
                     self._end_without_backend(state, error)
@@ -132,7 +111,6 @@ class Trace(abc.ABC):
             sending.write([self._own.pop(0)])
 
     def _call(self, function: Callable[[], object]) -> object:
-        """Get the function's result for the tracer, and keep track of the phase."""
         self._phase = _Phase.FUNCTION
         try:
             value = self._result_of(function)
@@ -146,7 +124,7 @@ class Trace(abc.ABC):
         return value
 
     def _watch_hooks(self) -> None:
-        """Start timing the hooks, or restart that. No time limit stops them, so slow ones are listed and logged."""
+        """Start timing the hooks, or restart that."""
         self._hook_watch.close()
         self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
 
@@ -170,21 +148,14 @@ class Trace(abc.ABC):
         return True
 
     def _defer_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-        """Keep the creation of a successor chord's counter for the commit. Create any other counter at once.
-
-        django-celery-results cannot create a counter twice, so it must not outlast a run that is not committed.
-        """
+        """django-celery-results cannot create a counter twice, so it must not outlast a run that is not committed."""
         if self._phase is _Phase.RETURNED and uses_orbit(self._request.app):
             self._chords.append(partial(apply_chord, *args, **kwargs))
         else:
             apply_chord(*args, **kwargs)
 
     def _is_own(self, outgoing: Outgoing) -> bool:
-        """Return whether the message is the task's retry or replacement.
-
-        All messages of `chord_unlock` count too. That is Celery's built-in task that polls until a chord's members have
-        ended, and then sends the chord's final task.
-        """
+        """Return whether the message is the task's retry or replacement. All messages of `chord_unlock` count too."""
         request, message = self._request, outgoing.message
         # `replace()` sends its tasks with a nesting level that is one higher than the current task's.
         is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
@@ -193,7 +164,6 @@ class Trace(abc.ABC):
     def _intercept_store(
         self, method: Callable[..., object], task_id: str, result: object, state: str, *args: Any, **kwargs: Any
     ) -> object:
-        """Intercept the backend's `store_result`, and pass the tracer's STARTED and RETRY to `_store_progress`."""
         store = partial(method, task_id, result, state, *args, **kwargs)
         if state not in (states.STARTED, states.RETRY) or self._phase is _Phase.FUNCTION:
             return store()
@@ -219,11 +189,10 @@ class Trace(abc.ABC):
         elif state == states.FAILURE:
             self._end(requests.failure_of(value_or_error), store)
         else:
-            self._end_with_retry(sys.exception(), store)  # The tracer is handling the task's Retry.
+            self._end_with_retry(sys.exception(), store)
         return None
 
     def _end_without_backend(self, state: str | None, error: Exception) -> None:
-        """Commit the ending of a run for which the tracer has returned without storing an outcome."""
         if state == states.RETRY:  # The task ignores its result.
             self._end_with_retry(error, _store_nothing)
         elif state in (states.IGNORED, None):
@@ -235,12 +204,8 @@ class Trace(abc.ABC):
             self._fail(error)
 
     def _end_with_retry(self, retry: Any, store: Callable[[], object]) -> None:
-        """Commit the ending of a run that has raised Retry.
-
-        For a retry in the same queue, the same task of Orbit waits and runs again, so the retry cannot start before
-        this attempt has ended.
-        """
-        sent_retry = self._last_retry()  # None if the task has sent no retry through Orbit
+        """A retry in the same queue is a wait of the same task, so it cannot start before this attempt has ended."""
+        sent_retry = self._last_retry()
         # `chord_unlock` retries itself until its chord's members have ended. That is no failure to record.
         is_chord_poll = self._request.type == CHORD_UNLOCK and retry.exc is None
         if not is_chord_poll:
@@ -257,7 +222,6 @@ class Trace(abc.ABC):
             self._end(Ending(State.WAITING, str(retry), retry=sent_retry.message, due_at=sent_retry.due_at), store)
 
     def _last_retry(self) -> Outgoing | None:
-        """Return the latest deferred message that has the task's own ID."""
         for outgoing in reversed(self._own):
             if outgoing.message.id == str(self._request.id):
                 return outgoing

@@ -1,14 +1,7 @@
 """Starts and stops a process as Celery's worker does: its settings, signals, logging, bootsteps and children.
 
 Projects rely on what Celery's worker object does around their tasks, such as sending `worker_ready`. So `Controller`
-derives from that object's class, and only leaves the receiving and running of tasks to Orbit's worker, which is the
-parameter `worker` in this file. A controller goes through three steps:
-
-1. The constructor loads the tasks. Celery's part of it reads the options and sends the first signals.
-2. `running` starts the project's bootsteps and forks the template, from which the children that run tasks are forked.
-3. `serving` surrounds the run of Orbit's worker. It gives that worker its pool of children, and sends Celery's signals.
-
-`program.Worker` is the subclass for `celery worker`, and `ManagedController` is the one for `manage.py orbit`.
+derives from that object's class, and only leaves the receiving and running of tasks to Orbit's worker.
 """
 
 import logging
@@ -48,8 +41,8 @@ from orbit_sdk.worker.running.system.template import Template
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
-WATCH_SECONDS = 0.2  # the shortest pause of `_send_signals`, and its pause during a shutdown
-TEMPLATE_SECONDS = 1.0  # between two checks that the template is alive
+WATCH_SECONDS = 0.2
+TEMPLATE_SECONDS = 1.0
 PAUSE_SECONDS_MAX = 60.0  # the longest pause of `_send_signals`, so that the job does not seem to hang
 
 
@@ -62,11 +55,7 @@ class Shutdown(NamedTuple):
 
 
 class Controller(CeleryWorker):
-    """Celery's worker without its consumer and pool. Creating it raises ConfigError if it cannot run here.
-
-    It is the sender of `worker_init`, and the parent of the worker's bootsteps. Attributes and methods that this file
-    does not define, such as `pidlock`, `options` and `on_close`, are Celery's.
-    """
+    """Celery's worker without its consumer and pool. Creating it raises ConfigError if it cannot run here."""
 
     Blueprint = Bootsteps  # Celery's constructor creates `self.blueprint`, the worker's bootsteps, from this class.
     app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
@@ -76,14 +65,14 @@ class Controller(CeleryWorker):
     def __init__(self, app: Celery, **options: Any) -> None:
         if sys.platform == "win32":  # Time limits, termination and cold shutdowns need POSIX signals.
             raise unsupported("workers for Celery tasks on Windows", "Run the worker in WSL 2 or a container")
-        internals.check_worker()  # It raises ConfigError if Celery lacks a private name that Orbit needs.
+        internals.check_worker()
         self.timer = Timer()
         self.shutdown = Shutdown()  # `stops.py` replaces this default when a stop signal arrives.
         self._template: Template | None = None
         self._is_ready = False
         self._announced: Shutdown | None = None  # the latest that `worker_shutting_down` was sent for
-        all_tasks(app)  # It imports the modules that define tasks.
-        internals.adopt_shared_tasks(app)  # It adds the shared tasks that were defined after the app was finalized.
+        all_tasks(app)
+        internals.adopt_shared_tasks(app)
         internals.leave_connections_to_orbit()
         super().__init__(app, **{**options, "use_eventloop": False})
         this_process.identity = Identity(
@@ -95,7 +84,6 @@ class Controller(CeleryWorker):
 
     @property
     def has_children(self) -> bool:
-        """Whether tasks run in child processes. Under `celery worker`, that depends on `--pool`."""
         return True
 
     def install_platform_tweaks(self, worker: object) -> None:
@@ -118,9 +106,8 @@ class Controller(CeleryWorker):
             # Steps without requirements start before the fork, so that children inherit what they set up.
             self.blueprint.start(self, only=lambda step: not step.requires)
             self.start_processes(stack)
-            self.blueprint.start(self)  # the remaining steps
-            # A *tracer* is Celery's wrapper around a task's function. Building one changes the task object for a
-            # moment, so all are built before threads run tasks.
+            self.blueprint.start(self)
+            # Building a tracer changes the task object for a moment, so all are built before threads run tasks.
             internals.build_tracers(self.app, self.hostname)
             stack.enter_context(in_background(partial(run_timer, self.timer)))
             yield
@@ -145,14 +132,11 @@ class Controller(CeleryWorker):
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
-        """Surround the run of Orbit's worker: give it its pool, list it for pings, and send Celery's signals."""
         if self.has_children:
-            # Every Celery task has the handler version VERSION, so this gives the pool exactly the Celery tasks.
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
         draining = threading.Event()
         worker.while_draining(draining.set)
-        # Each job runs in a thread, and gets an event that stops it as its last argument.
         jobs = (self.presence.run, partial(self._send_signals, worker, draining), self._watch_template)
         try:
             self._consumer_steps.start(self.consumer)
@@ -167,7 +151,6 @@ class Controller(CeleryWorker):
             self.presence.end()
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
-        """Return how many children to start in advance."""
         return worker.concurrency
 
     def _pool_options(self, size: int) -> PoolOptions:
@@ -186,23 +169,18 @@ class Controller(CeleryWorker):
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
-            # `losses.report` decides what Orbit receives if a child dies. Under `celery worker`, a task that nothing
-            # would repeat or reconcile (a *plain* task) then fails, as it does in Celery.
             on_loss=partial(losses.report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )
 
     def _watch_template(self, stopping: threading.Event) -> None:
-        """Raise JobFailed, which drains the worker, if the template dies. This is a background job."""
+        """Raises JobFailed, which drains the worker, if the template dies."""
         while self._template is not None and not stopping.wait(TEMPLATE_SECONDS):
             if not self._template.is_alive:
                 raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
 
     def _send_signals(self, worker: ExtensibleWorker, draining: threading.Event, stopping: threading.Event) -> None:
-        """Send `worker_ready`, `heartbeat_sent` and `worker_shutting_down` when due. This is a background job.
-
-        `draining` is set when the worker begins to drain, and wakes the job early. `stopping` ends the job.
-        """
-        heartbeat_at = 0.0  # The first heartbeat is due at once.
+        """Send `worker_ready`, `heartbeat_sent` and `worker_shutting_down` when they are due."""
+        heartbeat_at = 0.0
         while True:
             if not draining.is_set():
                 until_heartbeat = max(WATCH_SECONDS, heartbeat_at - time.monotonic())
@@ -221,29 +199,23 @@ class Controller(CeleryWorker):
             release_connections()
 
     def announce_ready(self) -> None:
-        """Send `worker_ready`, unless that has been done."""
         if not self._is_ready:
             self._is_ready = True
             self.ready_callback(self.consumer)  # Celery's name for `on_consumer_ready`, which sends the signal
 
     def _announce_shutdown(self) -> None:
-        """Send `worker_shutting_down`, once for each kind of shutdown that has been requested."""
         if self._announced != self.shutdown:
             self._announced = self.shutdown
             signals.worker_shutting_down.send(sender=self.hostname, **self.shutdown._asdict())
 
 
 def _limit(setting: int | str | None) -> int | None:
-    """Return a per-child limit as a number, or None for no limit. A setting from the environment is a string."""
+    """A setting from the environment is a string."""
     return int(setting or 0) or None
 
 
 class ManagedController(Controller):
-    """The controller of `manage.py orbit`, whose own flags choose the concurrency, the queues and the output.
-
-    It overrides Celery's hooks, so that they send the usual signals but print no banner. Celery's constructor calls
-    `on_before_init` and `setup_logging`. `running` calls `on_start`, and `announce_ready` calls `on_consumer_ready`.
-    """
+    """The controller of `manage.py orbit`. It sends Celery's usual signals, but prints no banner."""
 
     def __init__(self, app: Celery, concurrency: int) -> None:
         super().__init__(app, concurrency=concurrency, pool="prefork", redirect_stdouts=False)
@@ -266,10 +238,7 @@ class ManagedController(Controller):
                 _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
-        """Return how many children to start in advance.
-
-        They start on demand instead if each must load the project, or if no Celery task is expected.
-        """
+        """Children start on demand if each must load the project, or if no Celery task is expected."""
         served = {worker.credentials.queue_name(queue_id) for queue_id in worker.queue_ids}
         # A worker that adopts queues also serves those that it discovers later, which may have Celery tasks.
         expects_tasks = worker.adopts_queues or not served.isdisjoint(declared_queues(self.app))
@@ -280,7 +249,6 @@ class ManagedController(Controller):
 
 
 def set_up_logging(app: Celery) -> None:
-    """Set up Celery's logging at the level of the project's root logger."""
     # Celery is about to add a console handler to the root logger. Orbit's worker would conclude that the project has
     # configured logging, and follow the root's default level, WARNING. That would hide its events, which are INFO.
     if not events.configured_level():

@@ -1,13 +1,6 @@
 """Implements `celery worker` for an app whose broker is Orbit.
 
-The command keeps Celery's flags, signals and output, but what receives the tasks is `manage.py orbit`. It runs so:
-
-1. Celery parses the flags and creates `Worker`, the *controller*, which takes the place of Celery's worker object.
-2. Celery calls `Worker.start`, which runs `_Service`. That is the command `manage.py orbit` with Celery's options.
-3. The command starts the controller's processes (`start_libraries`), and then an Orbit server, the *node*, if the
-   project has one (`run_node`). Finally it runs Orbit's own worker until a signal stops it (`run_worker`).
-
-A parameter named `worker` is always Orbit's own worker.
+The command keeps Celery's flags, signals and output, but what receives the tasks is `manage.py orbit`.
 
 `log_file.connect()` makes Orbit's warnings reach the `--logfile`. It is called again after each step in which Celery or
 the project may have reconfigured logging.
@@ -66,23 +59,19 @@ _node_log = logging.getLogger("orbit_sdk.node")
 _NODE_LEVEL = re.compile(r'"level": "(debug|info|warning|error|critical)"')
 POOLS = ("prefork", "threads", "solo")
 DEFAULT_PREFETCH_MULTIPLIER = 4  # Celery's
-HEARTBEAT_SECONDS = 2.0  # between two `heartbeat_sent` signals, by default
+HEARTBEAT_SECONDS = 2.0
 BEAT_EXIT_SECONDS = 10.0  # how long a shutdown waits for the process of `--beat`
 LAST_REPORTS_SECONDS = 5.0  # how long a shutdown tries to report results to a server that has failed
 
 
 class Worker(Controller):
-    """`app.Worker` of an app whose broker is Orbit.
+    """`app.Worker` of an app whose broker is Orbit. Celery's constructor sets the attributes for the flags."""
 
-    It derives from Celery's worker class through `Controller`. Celery's constructor sets the attributes for the flags,
-    such as `concurrency`, `loglevel` and `options`.
-    """
-
-    has_celery_defaults = True  # Where Orbit's worker differs from Celery's, behave like Celery's.
+    has_celery_defaults = True
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         app = app or self.app  # Celery sets `app` on the class.
-        this_process.app = app  # From now on, the adapter uses this app's settings and tasks.
+        this_process.app = app
         context = click.get_current_context(silent=True)
         if context is not None:
             self.app_path = context.find_root().params.get("app")
@@ -95,7 +84,7 @@ class Worker(Controller):
         self.database_wait = DatabaseWait(app)
         with _exiting_on_errors(self.log_file):
             # The checks load the project, which may query a database that is down. Celery has not written its pidfile
-            # yet, so `retrying` keeps one during the wait, by which `celery multi stop` can find this process.
+            # yet.
             self.database_wait.retrying(partial(_run_checks, self.log_file), pidfile=options.get("pidfile"))
             super().__init__(app, hostname=hostname, **options)
             self.pool_name = _name_of(self.pool_cls)
@@ -106,11 +95,10 @@ class Worker(Controller):
 
     @property
     def has_children(self) -> bool:
-        """Whether tasks run in child processes. The other pools run them in this process."""
         return self.pool_name == "prefork"
 
     def start(self) -> None:
-        """Run until the worker is stopped. After SIGHUP, restart the program, as Celery does."""
+        """After SIGHUP, restart the program, as Celery does."""
         with _exiting_on_errors(self.log_file):
             _Service(self).run()
         self.exitcode = self.shutdown.exitcode
@@ -118,23 +106,18 @@ class Worker(Controller):
             process_exit.restart([sys.executable, *sys.orig_argv[1:]])
 
     def on_init_blueprint(self) -> None:
-        """Set up Celery's logging, and reconnect the log file. Celery's constructor calls this."""
         super().on_init_blueprint()
         self.log_file.connect()
 
     def purge_messages(self) -> None:
-        """Wait for the database, and empty the queues. Celery's `on_start` calls this for `--purge`."""
+        """Celery's `on_start` calls this for `--purge`."""
         self.database_wait.until_connected()
         super().purge_messages()
 
     def on_start(self) -> None:
-        """Print Celery's banner, pass the logging flags on to children, and warn about flags that work differently.
-
-        `Controller.running` calls this first, before any process is forked.
-        """
         super().on_start()
         self.log_file.connect()
-        repeat_in_children(  # Each child that runs a Django task calls `log_like_worker` with these arguments.
+        repeat_in_children(
             log_like_worker,
             app_path=self.app_path if isinstance(self.app_path, str) else None,
             level=self.loglevel,
@@ -149,7 +132,6 @@ class Worker(Controller):
             _log.warning("On Orbit, %s.", "; ".join(differences))
 
     def _flag_differences(self) -> Iterator[str]:
-        """Yield a description of each flag that was given and works differently on Orbit."""
         if self.autoscale:
             yield f"--autoscale keeps its maximum of {self.concurrency}"
         if self.prefetch_multiplier != DEFAULT_PREFETCH_MULTIPLIER:
@@ -165,10 +147,7 @@ class Worker(Controller):
                 yield f"--without-{name} has no effect, as workers exchange no events"
 
     def start_processes(self, stack: ExitStack) -> None:
-        """Fork the template and, for `--beat`, the scheduler. Without children, prepare this process to run tasks.
-
-        `Controller.running` calls this after `on_start`. The callbacks on `stack` run when the worker stops.
-        """
+        """Also fork the scheduler for `--beat`. Without children, prepare this process to run tasks."""
         super().start_processes(stack)
         if self.options.get("beat"):
             close_before_fork()
@@ -195,13 +174,9 @@ class Worker(Controller):
 
 
 class _Service(orbit.Command):
-    """`manage.py orbit` with Celery's options, output and stop signals.
+    """`manage.py orbit` with Celery's options, output and stop signals."""
 
-    `run` calls the base class's `handle`. That enters `start_libraries` and `run_node`, calls `run_worker`, and
-    finally asks for `exit_status`. It shows its messages through `_report`, `_print` and `_warn`.
-    """
-
-    reloads = False  # The worker does not restart when the code changes.
+    reloads = False
 
     def __init__(self, controller: Worker) -> None:
         super().__init__()
@@ -211,7 +186,6 @@ class _Service(orbit.Command):
         self._has_node_failed = False
 
     def run(self) -> None:
-        """Run the command with its default options, except for those that Celery's flags and settings decide."""
         controller = self._controller
         defaults = vars(self.create_parser("celery", "worker").parse_args([]))
         overrides = {"backend": orbit_backend().alias, "concurrency": controller.concurrency, "drain_timeout": math.inf}
@@ -221,27 +195,24 @@ class _Service(orbit.Command):
 
     @contextmanager
     def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
-        """Run the controller's bootsteps and processes during the block, and yield the Celery tasks to serve."""
         with self._controller.running():
             options["queue"] = self._controller.served_queues()  # A receiver of `celeryd_after_setup` can change them.
-            # Celery's solo pool runs tasks in the main thread, so each handler's call is handed over to that thread.
             call_in_main_thread = self._main_thread.call if self._controller.pool_name == "solo" else None
             yield [CeleryTasks(self._controller, options["queue"], through=call_in_main_thread)]
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
-        """Run Orbit's worker until it stops. Meanwhile, this thread makes the calls that need the main thread."""
-        worker.name = this_worker().name[-NAME_LENGTH_MAX:]  # Celery's node name, followed by the process ID
+        worker.name = this_worker().name[-NAME_LENGTH_MAX:]
         # Celery sends `worker_ready` in the main thread, before the first task.
         worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
         stop_handlers = Stops(self._controller, worker)
         forced_exit_status = 1  # for the case that threads which tasks have started block the normal exit
         with collecting_zombies():  # As PID 1 of a container, this process must collect exited orphans.
             orphan_guard = guard_against_orphans()  # Until it is closed, the children end with this process.
-            worker.start()  # in a background thread
-            stop_handlers.install()  # for SIGTERM, SIGINT, SIGQUIT and SIGHUP
+            worker.start()
+            stop_handlers.install()
             self._main_thread.serve(partial(self._keeps_running, worker))
         try:
-            unfinished_attempts = worker.join()  # The worker has stopped. This raises its error, if it had one.
+            unfinished_attempts = worker.join()
             if not unfinished_attempts:
                 orphan_guard.close()
                 if stop_handlers.is_requested and not self._has_node_failed:
@@ -252,20 +223,15 @@ class _Service(orbit.Command):
                 raise OrbitError(str(error)) from None
             raise
         finally:
-            # Tasks may have left threads and processes running, for which Python would wait at its exit. `at` is the
-            # deadline of that wait, and `elapsed()` is the current time, so they are given up almost at once.
+            # Tasks may have left threads and processes running, for which Python would wait at its exit.
             abandon_leftovers(at=elapsed(), status=forced_exit_status)
 
     def exit_status(self) -> int:
-        """Return the status that Celery exits with after the signal that has stopped the worker."""
         return self._controller.shutdown.exitcode
 
     @contextmanager
     def run_node(self, options: dict[str, Any]) -> Iterator[None]:
-        """Run the server for the block, and repeat its start while its database is down.
-
-        The server can have a database of its own, which only it connects to.
-        """
+        """The server can have a database of its own, so its start is repeated while that is down."""
         new_node = partial(
             production_node,
             options["backend"],
@@ -278,7 +244,6 @@ class _Service(orbit.Command):
             yield
 
     def _on_node_output(self, line: str) -> None:
-        """Print a line of the server's output, and copy it to the log file at the level that it names."""
         if self._controller.log_file.path:
             match = _NODE_LEVEL.search(line)
             level = match[1].upper() if match else "WARNING"
@@ -289,33 +254,27 @@ class _Service(orbit.Command):
         self._has_node_failed = True
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
-        """Return whether the worker is still running, and limit its shutdown if the server has failed.
-
-        A warm shutdown has no time limit, so it would wait forever to report results to that server.
-        """
+        """A warm shutdown has no time limit, so it would wait forever to report results to a server that has failed."""
         if self._has_node_failed and worker.is_draining and not worker.has_running_tasks:
             worker.drain_within(LAST_REPORTS_SECONDS)
         return worker.is_running
 
     def _announce_ready(self) -> None:
-        """List the worker where `control.ping()` finds it, and send `worker_ready`."""
         self._controller.presence.begin()
         self._controller.announce_ready()
         release_connections()  # The main thread would otherwise keep the connections that both steps have opened.
 
     def _report(self, message: str) -> None:
-        """Print a progress message, and copy it to the `--logfile`."""
         if self._controller.log_file.path:
             _log.info("%s", message)
         self._print(message)
 
     def _print(self, message: str) -> None:
-        """Print to the original standard output, because Celery may have redirected `sys.stdout` to its log."""
+        """Celery may have redirected `sys.stdout` to its log."""
         if not self._controller.quiet:
             print(f"orbit: {message}", file=sys.__stdout__, flush=True)  # noqa: T201 (below Celery's banner)
 
     def _warn(self, message: str) -> None:
-        """Log a warning of the base class, which would write it to standard error."""
         _log.warning("%s", message)
 
 
@@ -340,7 +299,6 @@ def _run_checks(log_file: LogFile) -> None:
 
 
 def _name_of(pool: type) -> str:
-    """Return the name of a pool class. Raises Unsupported unless it is one of POOLS."""
     for name in POOLS:
         if pool is concurrency.get_implementation(name):
             return name
@@ -349,7 +307,6 @@ def _name_of(pool: type) -> str:
 
 @contextmanager
 def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
-    """Print and log an expected error from the block, and exit with its status. Log any other to the file."""
     with log_file.recording_crash():
         try:
             with database_errors_in_one_line(CommandError, OperationalError, InterfaceError), orbit.command_errors():

@@ -33,8 +33,8 @@ COMMITTED = {kind: f"Celery calls committed ({kind})" for kind in JOBS}
 COMPLETED = {kind: f"Celery calls that ran to their end ({kind})" for kind in JOBS}
 UNDONE = "Celery calls rolled back"
 REPEATED_LATE, REPEATED_PLAIN = "Celery runs repeated by acks_late", "Celery runs repeated by an operator"
-BY_OPERATOR, BY_FOLLOWER, BY_LATE_RESULT = (
-    f"decisions on Celery tasks by {whom}" for whom in ("an operator", "the follower", "a late result")
+BY_OPERATOR, BY_SYNCHRONIZER, BY_LATE_RESULT = (
+    f"decisions on Celery tasks by {whom}" for whom in ("an operator", "the synchronizer", "a late result")
 )
 FAILED_BY_KILL = "plain Celery tasks failed by the death of their child"
 REPORTED_LOSSES = "Celery attempts that their worker reported as lost"
@@ -149,7 +149,7 @@ def _trails(evidence: Evidence, counts: Counter[str]) -> defaultdict[str, Trail]
         elif entry["event"] == "deciding":
             asked[entry["task_id"], int(entry["revision"]) + 1, entry["decision"]] = entry["attempts"]
     decisions = defaultdict[str, dict[int, str]](dict)
-    # The follower uses the operator's API, so only the operator's own log tells them apart.
+    # The synchronizer uses the operator's API, so only the operator's own log tells them apart.
     for task_id, revision, data in evidence.reconciled:
         decision = json.loads(data)["decision"]
         if decided_by(data) == LATE_RESULT:
@@ -158,7 +158,7 @@ def _trails(evidence: Evidence, counts: Counter[str]) -> defaultdict[str, Trail]
             counts[BY_OPERATOR] += 1
             decisions[task_id][asked[task_id, revision, decision]] = decision
         else:
-            counts[BY_FOLLOWER] += 1
+            counts[BY_SYNCHRONIZER] += 1
     for task in evidence.tasks:
         trails[task.celery_id].tasks.append(task)
         trails[task.celery_id].decisions |= decisions[task.task_id]

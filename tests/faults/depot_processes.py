@@ -91,7 +91,7 @@ class Depot(Project):
             return read_evidence(orbit, project, History.read(self._folder.glob(f"{NAME}-*.history")))
 
     def decide(self, task: dict[str, Any]) -> dict[str, Any] | None:
-        """The operator guesses, so a decision may contradict the attempt. None leaves the follower more time."""
+        """The operator guesses, so a decision may contradict the attempt. None leaves the synchronizer more time."""
         decision = self._operators_dice.choice(["RETRY", "RETRY", "SUCCEEDED", "FAILED", None, None, None])
         if decision is None:
             return None

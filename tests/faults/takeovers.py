@@ -14,7 +14,7 @@ from tests.faults.database_servers import outage_errors
 from tests.faults.depot_processes import Depot
 from tests.faults.stage import Stage
 
-JOBS = {"relay": "relay", "follower": "celery"}  # how the name of each job's lease begins
+JOBS = {"relay": "relay", "synchronizer": "celery"}  # how the name of each job's lease begins
 LEASES = "SELECT job, holder FROM orbit_outbox_joblease WHERE holder <> '' ORDER BY renewed_at"
 CALM_SECONDS = 15.0  # before each fault; starting a copy is expensive
 POLL_SECONDS = 0.5

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.audit_celery import BY_FOLLOWER, COMPLETED, JOBS, Evidence, Task, audit_celery, parts_of
+from tests.faults.audit_celery import BY_SYNCHRONIZER, COMPLETED, JOBS, Evidence, Task, audit_celery, parts_of
 from tests.faults.load_minimums import celery_too_rare
 
 PLAIN, LATE, RETRY = "plain.1.only", "acks_late.1.only", "retry.1.only"
@@ -130,7 +130,7 @@ def test_a_broken_promise_is_reported(run: Run, finding: str) -> None:
 def test_cases_are_counted() -> None:
     counts = audit_celery(Run().reconcile(PLAIN, "SUCCEEDED").fail(LATE)).counts
 
-    assert (counts[BY_FOLLOWER], counts[COMPLETED["chord"]], counts[COMPLETED["acks_late"]]) == (1, 1, 0)
+    assert (counts[BY_SYNCHRONIZER], counts[COMPLETED["chord"]], counts[COMPLETED["acks_late"]]) == (1, 1, 0)
 
 
 def test_even_the_shortest_run_needs_every_kind() -> None:

@@ -486,7 +486,7 @@ class Torture(Stage):
                 for plan in api.get("/v1/plans").expect(200).data["items"]:
                     api.post(f"/v1/plans/{plan['plan_id']}:pause", {}).expect(200)
             self._await_none("unfinished tasks", database, UNFINISHED)
-            if depot := self.depot:  # Its follower may still have to pass on a decision, and so continue a canvas.
+            if depot := self.depot:  # Its synchronizer may still have to pass on a decision, and so continue a canvas.
                 self._await_zero("findings about Celery", lambda: len(audit_celery(depot.evidence()).faults), pause=1)
                 depot.await_copies()
             if courier := self.courier:  # Its follower may not have seen the last failures yet.

@@ -1,6 +1,6 @@
 """Reads deliveries, and moves them between their stages.
 
-Several attempts and the follower may compete for one delivery, so each change locks the row or is a guarded update.
+Several attempts and the synchronizer may compete for one delivery, so each change locks the row or is a guarded update.
 That returns False if the row has changed since it was read.
 """
 
@@ -129,8 +129,8 @@ def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> 
 def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     _check(step, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
-    # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every follower,
-    # and each would report the loss.
+    # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every
+    # synchronizer, and each would report the loss.
     if step is Step.ABANDON:
         as_read["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=as_read)
@@ -165,7 +165,7 @@ def _recreate(ctx: Context, reference: str) -> None:
     """
     client = AttemptState(ctx).publisher.client
     task = client.get_task(ctx.task.task_id)
-    # A stalled attempt can arrive here after another one has succeeded, and the follower has deleted the row.
+    # A stalled attempt can arrive here after another one has succeeded, and the synchronizer has deleted the row.
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:
         raise _superseded()
     # An outbox entry means that this project wrote a delivery, which is gone because the task has succeeded once. The

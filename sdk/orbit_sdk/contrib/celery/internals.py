@@ -35,7 +35,7 @@ _DEFAULT_CONTROL = "celery.app.control:Control"
 _around: ContextVar[Around] = ContextVar("orbit_celery_around")
 _hidden_methods: ContextVar[tuple[str, ...]] = ContextVar("orbit_celery_hidden_methods", default=())
 _interceptors: ContextVar[dict[tuple[int, str], Interceptor]] = ContextVar("orbit_celery_interceptors")
-_deferred_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_held_errbacks")
+_deferred_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_deferred_errbacks")
 _installing = threading.Lock()
 
 INSTALLATION_NAMES = (
@@ -381,7 +381,7 @@ def _wrap_method(backend: Backend, name: str) -> None:
 
 
 @contextmanager
-def holding_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
+def deferring_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
     """Defer the errbacks that Celery would call directly in the block, and yield the list that collects them.
 
     The backend's `_call_task_errbacks` sends the other errbacks as tasks. `send` is the interceptor of that method.

@@ -70,7 +70,7 @@ class Delivery(models.Model):
     # It is empty for a task without a tenant, and NULL if the sender did not know about tenants.
     tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="by the option CURRENT_TENANT")
 
-    # The follower takes the rows whose `check_at` has passed, and the urgent ones first.
+    # The synchronizer takes the rows whose `check_at` has passed, and the urgent ones first.
     check_at: Seconds = models.FloatField(help_text="when it is next compared with Orbit's task")
     is_urgent: Flag = models.BooleanField(default=False, help_text="that comparison is likely to find a difference")
 

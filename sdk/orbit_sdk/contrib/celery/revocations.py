@@ -1,8 +1,8 @@
 """Revokes and purges Celery tasks. Both cancel Orbit's task through the outbox, in the caller's transaction.
 
 A cancel alone is not enough for a revoke. The ID may belong to a later step of a chain, which has not been sent yet. So
-a revoke also stores a `Revocation`, and every attempt looks for one before it starts. The follower reports the canceled
-tasks later. While a tenant is active, only its tasks are affected.
+a revoke also stores a `Revocation`, and every attempt looks for one before it starts. The synchronizer reports the
+canceled tasks later. While a tenant is active, only its tasks are affected.
 """
 
 import logging
@@ -34,10 +34,10 @@ _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
 # when the canvas was sent (`Delivery.origin_at`).
 KEEP_SECONDS = 3 * 3600
-# For fewer cancels than this, the follower asks Orbit about each task. Reading their messages from the outbox in one
-# batch is slow, because the outbox has no index of task IDs.
+# For fewer cancels than this, the synchronizer asks Orbit about each task. Reading their messages from the outbox in
+# one batch is slow, because the outbox has no index of task IDs.
 BATCH_MIN = 20
-RELAY_SECONDS = 60.0  # how long the follower leaves a batch of unsent tasks to the relay
+RELAY_SECONDS = 60.0  # how long the synchronizer leaves a batch of unsent tasks to the relay
 
 
 def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
@@ -170,7 +170,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         found = cancels.find_entries([delivery.reference for delivery in batch])
         part = [_target_of(delivery, found.get(delivery.reference)) for delivery in batch]
         entry_by_target = {target: found[target] for target in part if target in found}
-        # An unsent entry may never become a task, and then causes no ending that the follower would notice. So its
+        # An unsent entry may never become a task, and then causes no ending that the synchronizer would notice. So its
         # delivery is checked at once, or for many entries later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS

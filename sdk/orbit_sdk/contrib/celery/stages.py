@@ -32,12 +32,12 @@ class Step(enum.Enum):
     END = enum.auto()
     OVERRULE = enum.auto()  # Orbit's final state differs from the result that was reported.
     REOPEN = enum.auto()
-    LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
+    LINK = enum.auto()  # The synchronizer learns the task's ID before any attempt does.
     PURGE = enum.auto()
-    # The follower takes the tasks of a mass cancel out of their queues, and reports them later, in batches. A single
-    # canceled task goes straight to END.
+    # The synchronizer takes the tasks of a mass cancel out of their queues, and reports them later, in batches. A
+    # single canceled task goes straight to END.
     CANCEL = enum.auto()
-    ABANDON = enum.auto()  # The follower finds the task UNKNOWN.
+    ABANDON = enum.auto()  # The synchronizer finds the task UNKNOWN.
 
 
 IN_QUEUE = (Stage.QUEUED, Stage.REQUEUED)  # They count toward the length of a queue.

@@ -127,11 +127,11 @@ def test_canceled_tasks_are_settled_together(web, cancel, is_sent):
 
 
 @pytest.mark.skipif(engine.chosen_engine() == engine.SQLITE, reason="SQLite has no row locks")
-def test_the_follower_holds_no_rows_while_it_waits_for_a_purge(web):
-    assert web("purge_while_follower_waits()") == [1, ["REVOKED"]]
+def test_the_synchronizer_holds_no_rows_while_it_waits_for_a_purge(web):
+    assert web("purge_while_synchronizer_waits()") == [1, ["REVOKED"]]
 
 
-def test_a_follower_leaves_the_endings_of_another_projects_tasks_to_that_project(web):
+def test_a_synchronizer_leaves_the_endings_of_another_projects_tasks_to_that_project(web):
     assert web("follow_with_other_code()") == [1, 0]
 
 

@@ -31,7 +31,7 @@ def send_scenarios(driver: Driver) -> None:
     """These mostly wait, so they overlap."""
     send = driver.send
     send("errback-slow", WITH_ERRBACKS, run=[FAIL], errback=[SLOW])
-    send("errback-in-follower", f"{WITH_ERRBACKS}.set(time_limit=0.1)", run=["time.sleep(600)"], errback=[SLOW])
+    send("errback-in-synchronizer", f"{WITH_ERRBACKS}.set(time_limit=0.1)", run=["time.sleep(600)"], errback=[SLOW])
     send("errback-dies", WITH_ERRBACKS, run=[FAIL], errback=[f"{DURABLE}; {DIE}"])
     send("errback-after-outage", WITH_ERRBACKS, run=[FAIL], FAILURE=[DISCONNECT], errback=[DURABLE])
     driver.plan("errback-of-chord-next", errback=[DURABLE])
@@ -233,7 +233,7 @@ class TestWithWorker:
 
     def test_a_killed_task_waits_for_a_decision_even_after_a_retry(self, driver):
         driver.wait_in_orbit("killed", "UNKNOWN")
-        driver.wait("deliveries_of('killed').get().worker", "")  # The follower has seen it.
+        driver.wait("deliveries_of('killed').get().worker", "")  # The synchronizer has seen it.
         driver.result("killed", "STARTED")
         assert (driver.visits("killed"), driver.times_sent("killed-next")) == (2, 0)
 
@@ -298,7 +298,9 @@ class TestWithWorker:
         assert "ZeroDivisionError" in driver.result("errback-closes", "FAILURE")
         assert eventually(lambda: driver.visits("errback-closes", "errback"), SECONDS) == 1
 
-    @pytest.mark.parametrize("name", ["errback-slow", "errback-in-follower", "errback-dies", "errback-after-outage"])
+    @pytest.mark.parametrize(
+        "name", ["errback-slow", "errback-in-synchronizer", "errback-dies", "errback-after-outage"]
+    )
     def test_errbacks_run_once_outside_orbits_transaction_and_time_limit(self, driver, name):
         driver.wait_in_orbit(name, "FAILED")
 

@@ -102,7 +102,7 @@ def test_tasks_that_cannot_run_again_outlive_their_leases(driver, proxy):
     eventually(lambda: log().count("storing the outcome") >= 3 and driver.visits("queries-during", "query"), SECONDS)
     proxy.refuse(False)
     for name in (name for name in RUNS if "during" not in name):
-        driver.wait(f"deliveries_of({name!r}).get().worker", "")  # The follower has found it UNKNOWN.
+        driver.wait(f"deliveries_of({name!r}).get().worker", "")  # The synchronizer has found it UNKNOWN.
     (folder / "after").touch()
     driver("app.control.revoke('terminated', terminate=True)")
 

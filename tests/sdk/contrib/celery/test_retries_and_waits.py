@@ -83,5 +83,5 @@ def test_sentry_gets_the_failures_that_the_tracer_does_not_log(project, text, co
     assert (project.folder / "sentry").read_text().count(text) == count
 
 
-def test_only_one_of_two_followers_gets_to_report_a_loss(web):
+def test_only_one_of_two_synchronizers_gets_to_report_a_loss(web):
     assert web("abandon_twice()") == [True, False]

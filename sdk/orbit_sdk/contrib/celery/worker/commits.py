@@ -1,7 +1,7 @@
 """Stores how a run ended, in one transaction: the delivery's state, the result and the messages that follow.
 
-An attempt and the follower may try to end the same delivery at once. So the transaction begins with a guarded update of
-the delivery, and only the process whose update succeeds continues.
+An attempt and the synchronizer may try to end the same delivery at once. So the transaction begins with a guarded
+update of the delivery, and only the process whose update succeeds continues.
 """
 
 import logging
@@ -44,7 +44,7 @@ class Commit:
             if not deliveries.end(self.delivery, self.ending):
                 return False
             with (
-                internals.holding_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
+                internals.deferring_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
                 # A result backend that calls `close_old_connections()` would undo this transaction on every try.
                 internals.replaced(connection, close=lambda: None),
                 origins.continuing(self.delivery),

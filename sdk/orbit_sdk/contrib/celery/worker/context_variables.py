@@ -16,7 +16,7 @@ _UNSET = object()
 
 
 def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> object:
-    """Under `celery worker`, restore the previous task's variables. Those that Orbit sets for an attempt end with it."""
+    """Under `celery worker`, restore the previous task's variables. Orbit's own end with their attempt."""
     is_celery_worker = this_worker().has_celery_defaults
     if not is_celery_worker:
         return run(ctx, payload)

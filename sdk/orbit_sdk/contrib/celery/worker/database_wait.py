@@ -49,7 +49,7 @@ class DatabaseWait:
             _log.warning("Not waiting for the database: %s", str(error).strip())
 
     def retrying(self, step: Callable[[], T], pidfile: str | None = None) -> T:
-        """Repeat `step` while a database is down. The `pidfile` exists meanwhile, because `celery multi stop` needs it."""
+        """Repeat `step` while a database is down. The `pidfile` exists meanwhile, for `celery multi stop`."""
         with ExitStack() as stack:
             while True:
                 try:

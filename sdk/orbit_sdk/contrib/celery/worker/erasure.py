@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.errors import NotFound
 
 
-def holds_secrets(delivery: Delivery) -> bool:
+def has_secrets(delivery: Delivery) -> bool:
     stored = (text for text in (delivery.message, delivery.retry) if text and SECRECY in text)
     return any(Message.of_payload(json.loads(text)).secrecy == Secrecy.SENSITIVE for text in stored)
 

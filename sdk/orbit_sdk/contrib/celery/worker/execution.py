@@ -38,7 +38,7 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     with _waiting_out_errors(ctx):
         try:
             delivery = _claim(task, ctx, payload)
-        except Fail as failure:  # Without a delivery, the follower would never log this failure.
+        except Fail as failure:  # Without a delivery, the synchronizer would never log this failure.
             if not failure.retryable:
                 records.failed_without_result(task.name, ctx.task.task_id, failure.message)
             raise

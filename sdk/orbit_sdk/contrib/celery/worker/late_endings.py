@@ -1,7 +1,7 @@
 """Lets a plain task keep running after its lease is lost, because stopping it would only destroy its work.
 
 Orbit then makes the task UNKNOWN, and accepts only a success as a late report. Any other ending must be stored in the
-delivery, where the follower reads it.
+delivery, where the synchronizer reads it.
 """
 
 import json
@@ -64,11 +64,11 @@ def wait_out_outage(ended_at: float) -> bool:
     return was_unavailable
 
 
-def alert_follower(ctx: Context) -> None:
-    """Make the follower check the delivery at once, if the attempt has lost its lease.
+def alert_synchronizer(ctx: Context) -> None:
+    """Make the synchronizer check the delivery at once, if the attempt has lost its lease.
 
-    The follower may have seen the task become UNKNOWN before the ending was stored. Storing it changes nothing in
-    Orbit, so the follower would not look again until its next routine check.
+    The synchronizer may have seen the task become UNKNOWN before the ending was stored. Storing it changes nothing in
+    Orbit, so the synchronizer would not look again until its next routine check.
     """
     if ctx.cancel_reason != "LEASE_LOST":
         return
@@ -89,7 +89,7 @@ def record_kill(task: Task, ctx: Context, report: Report) -> None:
         if had_outage or ctx.cancel_reason == "LEASE_LOST":
             with own_statements():
                 _store_kill(task, ctx, report)
-            alert_follower(ctx)
+            alert_synchronizer(ctx)
     except Exception:  # Each result backend has its own errors, and Orbit must still get the report.
         ctx.log.exception("cannot record why the task was stopped")
     finally:

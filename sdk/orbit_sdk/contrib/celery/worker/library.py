@@ -19,9 +19,9 @@ from orbit_sdk.contrib.celery.worker import chord_polls, late_endings
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
 from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
-from orbit_sdk.contrib.celery.worker.follower import Follower
 from orbit_sdk.contrib.celery.worker.loading import load_in_child, prepare_tasks
 from orbit_sdk.contrib.celery.worker.rate_limits import shorten_waits
+from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
 from orbit_sdk.errors import NotFound
 from orbit_sdk.tasks.execution import register
 from orbit_sdk.tasks.options import TaskOptions
@@ -106,7 +106,7 @@ class CeleryTasks:
             _log.warning(message, longest, limits[longest], drain_timeout)
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
-        Follower(self._app, client).run(stopping)
+        Synchronizer(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
         """Return the queues of tasks that have begun and wait, such as rate-limited ones, which are not READY."""
@@ -118,7 +118,7 @@ class CeleryTasks:
         return queue_ids
 
     def catch_up(self, client: OrbitClient) -> None:
-        Follower(self._app, client).catch_up()
+        Synchronizer(self._app, client).catch_up()
 
     def wait_for_polls(self, client: OrbitClient) -> None:
         chord_polls.wait_for_next(client)

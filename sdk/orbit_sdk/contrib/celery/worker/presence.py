@@ -67,7 +67,7 @@ class Presence:
             _log.warning("control.ping() does not list this worker yet: %s", error)
 
     def _record(self) -> None:
-        """On SQLite, heartbeats go to a file. Readers still skip a row with an old `seen_at`, so it gets a future one."""
+        """On SQLite, heartbeats go to a file. Readers skip a row with an old `seen_at`, so it gets a future one."""
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
             self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}
         description = {

@@ -46,7 +46,7 @@ class Run(Trace):
         """Raises Unknown if a retry or a replacement could not be stored, because its message exists only in this
         process.
 
-        The follower can store any other ending later, from the attempt's report to Orbit.
+        The synchronizer can store any other ending later, from the attempt's report to Orbit.
         """
         try:
             with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
@@ -56,7 +56,7 @@ class Run(Trace):
             raise
         finally:
             close_caches()
-        late_endings.alert_follower(self._ctx)
+        late_endings.alert_synchronizer(self._ctx)
         has_retry_or_replacement = bool(self._own) or ending.state is State.MOVED
         if has_retry_or_replacement and not self.is_committed:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
@@ -130,12 +130,12 @@ class Run(Trace):
         ctx = self._ctx
         try:
             return ctx.attempt < AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).max_attempts
-        except OrbitError as error:  # If this was the last attempt, the follower stores the failure.
+        except OrbitError as error:  # If this was the last attempt, the synchronizer stores the failure.
             ctx.log.warning("cannot read how many attempts the task has: %s", error)
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """If this gives up, Orbit still gets the outcome, and the follower passes it on to Celery later."""
+        """If this gives up, Orbit still gets the outcome, and the synchronizer passes it on to Celery later."""
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]

@@ -51,7 +51,7 @@ _RECORDED = "The attempt recorded its outcome in the project's database."
 
 
 class NextCheck(enum.Enum):
-    """When the follower checks a delivery again. NEVER makes it delete the row."""
+    """When the synchronizer checks a delivery again. NEVER makes it delete the row."""
 
     SOON = enum.auto()
     ROUTINE = enum.auto()
@@ -75,7 +75,7 @@ class Settlement:
         # ROUTINE for a delivery that has ended means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
-        if is_finished and erasure.holds_secrets(delivery):
+        if is_finished and erasure.has_secrets(delivery):
             return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
         return next_check
 
@@ -248,7 +248,7 @@ class _KnownSuccess(Trace):
             store()
 
     def _write(self, commit: Commit) -> bool:
-        """Write the commit, and keep any error for `tell` to raise, so that the follower tries again later.
+        """Write the commit, and keep any error for `tell` to raise, so that the synchronizer tries again later.
 
         The task has succeeded. So a FAILURE ending means that the tracer itself has failed, for example in sending a
         callback, and that is kept as an error too. Only the failure NOT_KEPT is written. It means that Orbit does not

@@ -78,24 +78,24 @@ def cancel_many(cancel, is_sent):
 
 
 def follow_with_other_code():
-    """Returns the number of unconfirmed endings after a follower that lacks the task, and after one that has it."""
+    """Returns the number of unconfirmed endings after a synchronizer that lacks the task, and after one that has it."""
     from celery import Celery
-    from orbit_sdk.contrib.celery.worker.follower import Follower
+    from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
     from orbit_sdk.testing import orbit_in_memory
 
     with orbit_in_memory() as orbit:
         echo.delay(1)
-        with mock.patch.object(Follower, "catch_up"):
+        with mock.patch.object(Synchronizer, "catch_up"):
             orbit.run_pending()
         counts = []
         for code in (mock.Mock(spec=Celery, tasks={}), app):
-            Follower(code, orbit).catch_up()
+            Synchronizer(code, orbit).catch_up()
             counts.append(len(orbit.store.endings["CELERY"]))
         return counts
 
 
-def purge_while_follower_waits():
-    from orbit_sdk.contrib.celery.worker.follower import Follower
+def purge_while_synchronizer_waits():
+    from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
     from orbit_sdk.contrib.django.relay import Relay
     from orbit_sdk.testing import InMemoryOrbit
 
@@ -106,7 +106,7 @@ def purge_while_follower_waits():
 
     def follow():
         try:
-            Follower(app, orbit).catch_up()
+            Synchronizer(app, orbit).catch_up()
         finally:
             connection.close()
 

@@ -12,10 +12,10 @@ from django.db import transaction
 from django.test import RequestFactory
 from jobs import app
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.celery.worker import follower
+from orbit_sdk.contrib.celery.worker import synchronizer
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 
-follower.ROUTINE_SECONDS = 1
+synchronizer.ROUTINE_SECONDS = 1
 
 
 class Extras(logging.Handler):

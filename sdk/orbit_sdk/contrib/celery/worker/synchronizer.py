@@ -1,4 +1,4 @@
-"""The follower: a background job that keeps Celery's results in step with Orbit's tasks.
+"""The synchronizer: a background job that keeps Celery's results in step with Orbit's tasks.
 
 To *settle* a delivery is to compare it with its task, and tell Celery what is missing. A round has three steps:
 
@@ -8,7 +8,7 @@ To *settle* a delivery is to compare it with its task, and tell Celery what is m
   has no ending, such as an outbox entry that Orbit refused.
 - If many tasks were canceled at once, it stores their results as a batch.
 
-A follower *claims* a delivery by setting `check_at` to a time in the future. The claim lasts while the row has that
+A synchronizer *claims* a delivery by setting `check_at` to a time in the future. The claim lasts while the row has that
 exact value, so a new ending, which resets `check_at`, ends it. If the process dies, the check becomes due again.
 """
 
@@ -64,7 +64,7 @@ _PAUSES = {
 }
 
 
-class Follower:
+class Synchronizer:
     """A lease lets one worker at a time run this job, but it is safe if several do."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
@@ -73,7 +73,7 @@ class Follower:
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
-        self._foreign: list[str] = []  # the names of the tasks whose endings are left to other followers
+        self._foreign: list[str] = []  # the names of the tasks whose endings are left to other synchronizers
         # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is claimed.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
@@ -223,7 +223,7 @@ class Follower:
     def _settle_delivery(self, reference: str, check_at: float) -> None:
         row = Delivery.objects.filter(reference=reference)
         claimed_until = time.time() + CLAIM_SECONDS
-        # The update finds no row if another follower, or a new ending, has changed `check_at`.
+        # The update finds no row if another synchronizer, or a new ending, has changed `check_at`.
         is_claimed = row.filter(check_at=check_at).update(check_at=claimed_until)
         if not is_claimed:
             return
@@ -263,5 +263,5 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """A delivery that stores a sensitive message still needs checks, to be deleted once Orbit has erased the payload."""
+    """A delivery with a sensitive message still needs checks, to be deleted once Orbit has erased the payload."""
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

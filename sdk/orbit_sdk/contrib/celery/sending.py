@@ -4,7 +4,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -162,7 +162,8 @@ def _write_with_retries(messages: Sequence[Outgoing]) -> None:
 
 
 def write(messages: Sequence[Outgoing]) -> None:
-    with transaction.atomic(using=entries.database(), savepoint=False):
+    """Insert the deliveries and the outbox entries of the messages, all or none."""
+    with transaction.atomic(using=entries.database(), savepoint=False) if len(messages) > 1 else nullcontext():
         for is_batchable, similar in groupby(messages, key=lambda outgoing: outgoing.is_batchable):
             for part in batched(similar, BATCH_MAX if is_batchable else 1, strict=False):
                 if len(part) == 1:
@@ -176,14 +177,15 @@ def _insert_one(outgoing: Outgoing) -> None:
     if not outgoing.fits_payload:
         submission = replace(submission, payload=outgoing.message.as_summary(delivery.reference))
     if is_workflow_key(outgoing.key):
-        _, is_new = entries.get_or_add(outgoing.key, submission, backend=backend)
-        if not is_new:  # An earlier attempt of the workflow has sent it.
-            return
-        # The first delivery may have outlasted its pruned entry.
-        Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
+        with transaction.atomic(using=entries.database(), savepoint=False):
+            _, is_new = entries.get_or_add(outgoing.key, submission, backend=backend)
+            if not is_new:  # An earlier attempt of the workflow has sent it.
+                return
+            # The first delivery may have outlasted its pruned entry.
+            Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
     else:
-        statements.insert([delivery])
-        batches.add_new(outgoing.key, submission, backend=backend)
+        insert_delivery = statements.insert_statement([delivery])
+        batches.add_new(outgoing.key, submission, backend=backend, together_with=insert_delivery)
     note_sent(outgoing.message.id)
 
 

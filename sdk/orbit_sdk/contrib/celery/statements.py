@@ -11,17 +11,22 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.contrib.celery.models import Delivery, Revocation
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.batches import Statement
 
 
 def insert(deliveries: Sequence[Delivery]) -> None:
+    with connections[entries.database()].cursor() as cursor:
+        cursor.execute(*insert_statement(deliveries))
+
+
+def insert_statement(deliveries: Sequence[Delivery]) -> Statement:
     connection = connections[entries.database()]
     names = _columns(Delivery)
     columns = ", ".join(map(connection.ops.quote_name, names))
     row = f"({', '.join(['%s'] * len(names))})"
     rows = ", ".join([row] * len(deliveries))
     values = [_plain(getattr(delivery, name)) for delivery in deliveries for name in names]
-    with connection.cursor() as cursor:
-        cursor.execute(f"INSERT INTO {Delivery._meta.db_table} ({columns}) VALUES {rows}", values)
+    return Statement(f"INSERT INTO {Delivery._meta.db_table} ({columns}) VALUES {rows}", values)
 
 
 def find[M: models.Model](model: type[M], key: str) -> M | None:

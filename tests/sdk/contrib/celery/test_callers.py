@@ -139,6 +139,14 @@ def test_a_message_commits_or_rolls_back_with_its_transaction(web):
     assert web("counts()") == [1, 1]
 
 
+def test_a_call_is_one_statement_on_postgresql(web):
+    if web("connection.vendor") != "postgresql":
+        pytest.skip("Only PostgreSQL writes to two tables in one statement.")
+
+    assert web("statements_of(lambda: echo.delay(1))") == 1
+    assert web("counts()") == [1, 1]
+
+
 @pytest.mark.each_engine
 @pytest.mark.parametrize("send", ["group(members).delay()", "chord(members, echo.s()).delay()"])
 def test_the_members_of_a_group_share_statements(web, send):

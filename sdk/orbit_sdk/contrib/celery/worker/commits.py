@@ -67,8 +67,7 @@ class Commit:
             self._forget_revoked_members()
         for create_counter in self.chord_counters:
             create_counter()
-        if self.messages:
-            sending.write(self.messages)
+        sending.write(self.messages)
         self.store_result()
 
     def _forget_revoked_members(self) -> None:

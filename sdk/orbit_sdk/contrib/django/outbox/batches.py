@@ -48,6 +48,11 @@ class NewEntry(NamedTuple):
     due_at: datetime | None = None  # by default, the time of the write
 
 
+class Statement(NamedTuple):
+    sql: str
+    values: list[Any]
+
+
 class Written(NamedTuple):
     """The time of the new entries and, for each call, the entry that already had its key or None."""
 
@@ -113,15 +118,27 @@ def add_many(
     return Written(now, earlier)
 
 
-def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
-    """Write one entry with a generated key, usually without a model instance, and return its time."""
+def add_new(
+    key: str, task: SubmitTask, *, backend: str | None = None, together_with: Statement | None = None
+) -> datetime:
+    """Write one entry with a generated key, usually without a model instance, and return its time.
+
+    `together_with` is an INSERT that must commit with the entry. On PostgreSQL, both are one statement, which needs no
+    round trips for a transaction.
+    """
+    alias = outbox.database()
     has_related_rows = task.sensitive or task.tags or task.sequence_key
+    if together_with is not None and (has_related_rows or connections[alias].vendor != "postgresql"):
+        with transaction.atomic(using=alias, savepoint=False):
+            with connections[alias].cursor() as cursor:
+                cursor.execute(*together_with)
+            return add_new(key, task, backend=backend)
     if has_related_rows:  # Rows in other tables need the entry's ID, which the plain INSERT does not return.
         return outbox.add(key, task, is_new=True, backend=backend).created_at
-    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    destination, now = destination_of(backend), timezone.now()
     entry = new_entry(key, task)
     with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does
-        _insert([entry], alias, destination, now)
+        _insert([entry], alias, destination, now, together_with)
     wake_relay_on_commit(alias, destination)
     return now
 
@@ -213,7 +230,9 @@ def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None
     OutboxEntry.objects.using(alias).bulk_update(stored.values(), ["position"], batch_size=ROWS_PER_STATEMENT)
 
 
-def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
+def _insert(
+    entries: Sequence[NewEntry], alias: str, destination: str, now: datetime, together_with: Statement | None = None
+) -> None:
     connection = connections[alias]
     moment = connection.ops.adapt_datetimefield_value(now)
     traceparent = current_traceparent()
@@ -236,7 +255,10 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
                 )
                 for entry in part
             ]
-            if connection.vendor in ("mysql", "postgresql") or len(rows) == 1:
+            if together_with is not None:
+                [row] = rows
+                cursor.execute(f"WITH other AS ({together_with.sql}) {statement}{_ROW}", [*together_with.values, *row])
+            elif connection.vendor in ("mysql", "postgresql") or len(rows) == 1:
                 cursor.execute(statement + ", ".join([_ROW] * len(rows)), [value for row in rows for value in row])
             else:  # SQLite limits the parameters of a statement, and repeats a prepared one quickly.
                 cursor.executemany(statement + _ROW, rows)

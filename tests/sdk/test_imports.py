@@ -70,3 +70,11 @@ def test_the_system_checks_load_nothing_that_connects_or_starts_processes():
 
     assert loaded.isdisjoint({"orbit_sdk.worker.runtime", "orbit_sdk.worker.running.processes", "httpx2", "websockets"})
     assert count_of_sdk(loaded) <= 310
+
+
+def test_the_command_line_loads_the_worker_only_to_run_it():
+    program = "import sys; from orbit_sdk.cli import run_command; run_command(['task', '--help']); print(*sys.modules)"
+
+    loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
+
+    assert loaded.isdisjoint({"orbit_sdk.app", "orbit_sdk.worker.session", "orbit_sdk.worker.handling", "websockets"})

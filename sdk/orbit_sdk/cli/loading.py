@@ -10,8 +10,8 @@ from typing import Any
 
 from typer import BadParameter
 
-from orbit_sdk.app import App, AppTask
-from orbit_sdk.worker.worker import Worker
+lazy from orbit_sdk.app import App, AppTask
+lazy from orbit_sdk.worker.worker import Worker
 
 _SETTINGS = "DJANGO_SETTINGS_MODULE"
 

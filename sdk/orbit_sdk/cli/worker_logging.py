@@ -3,9 +3,9 @@
 import logging
 
 from orbit_sdk.encoding.terminal_text import escape_text
-from orbit_sdk.worker.reporting import events
-from orbit_sdk.worker.reporting.child_logging import repeat_in_children
-from orbit_sdk.worker.reporting.json_output import use_json_output
+lazy from orbit_sdk.worker.reporting import events
+lazy from orbit_sdk.worker.reporting.child_logging import repeat_in_children
+lazy from orbit_sdk.worker.reporting.json_output import use_json_output
 
 
 def set_up_logging(*, as_json: bool) -> None:

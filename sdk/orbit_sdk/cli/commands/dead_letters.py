@@ -4,8 +4,8 @@ import secrets
 from collections.abc import Sequence
 from typing import Annotated, Any
 
-from rich.progress import Progress
 from typer import BadParameter, Exit, Option, Typer
+lazy from rich.progress import Progress
 
 from orbit_sdk.cli.commands.submitting import BATCH_HEADERS, batch_exit_code, batch_row
 from orbit_sdk.cli.commands.tasks import LIST_HEADERS, summary_row

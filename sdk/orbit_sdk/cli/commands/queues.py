@@ -5,9 +5,9 @@ from contextlib import suppress
 from itertools import starmap
 from typing import Annotated, Any
 
-from rich.live import Live
 from rich.text import Text
 from typer import BadParameter, Option, Typer
+lazy from rich.live import Live
 
 from orbit_sdk.cli.commands import queue_keys
 from orbit_sdk.cli.limit_options import parse_count, parse_rate

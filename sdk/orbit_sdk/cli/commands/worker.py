@@ -18,28 +18,37 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option
 
-from orbit_sdk.app import App
-from orbit_sdk.app.follow_ups import AppFollowUps
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.worker_logging import set_up_logging
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.worker.reporting.events import EventLog
-from orbit_sdk.worker.reporting.json_output import use_json_output
-from orbit_sdk.worker.running.background import in_background
-from orbit_sdk.worker.stopping.exit_reports import process_exit
-from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
-from orbit_sdk.worker.supervision.health import Health, serving_health
-from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
-from orbit_sdk.worker.supervision.reloading import run_reloading, stop_with_reloader
-from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
-from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
+lazy from orbit_sdk.app import App
+lazy from orbit_sdk.app.follow_ups import AppFollowUps
+lazy from orbit_sdk.worker.reporting.events import EventLog
+lazy from orbit_sdk.worker.reporting.json_output import use_json_output
+lazy from orbit_sdk.worker.running.background import in_background
+lazy from orbit_sdk.worker.stopping.exit_reports import process_exit
+lazy from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
+lazy from orbit_sdk.worker.supervision.health import Health, serving_health
+lazy from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
+lazy from orbit_sdk.worker.supervision.reloading import run_reloading, stop_with_reloader
+lazy from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
+lazy from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
 
-# The decorator delays the process's exit until the worker's pending reports have been sent.
-@process_exit.as_command()
+@contextmanager
+def _exiting_after_reports() -> Iterator[None]:
+    """Delay the process's exit until the worker's pending reports have been sent.
+
+    A direct use of `process_exit` as a decorator would load the worker for every command.
+    """
+    with process_exit.as_command():
+        yield
+
+
+@_exiting_after_reports()
 def worker(
     target: Annotated[str, Argument(metavar="MODULE:APP", help="Import path of your App or Worker.")],
     queue: Annotated[list[str] | None, Option(help="Consume only these queues (App only).")] = None,

@@ -5,6 +5,7 @@ A task without an entry counts as sent: it was submitted directly, or its entry 
 
 import logging
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 from django.db import connections, transaction
@@ -26,6 +27,8 @@ from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.tasks.controls import DirectControl, Refusal, already_signaled
 
 _log = logging.getLogger("orbit_sdk.outbox")
+# Relays leave a command alone for this long if its caller delivers it, so that Orbit does not get it twice.
+_OWN_DELIVERY_TIME = timedelta(seconds=1)
 
 
 class OutboxControl:
@@ -53,20 +56,29 @@ class OutboxControl:
                 # This also keeps an unsent entry from running, and wakes a relay after the commit.
                 cancels.store({self._reference: entry}, payload, self._destination)
                 return None
-            command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload))
+            command = self._store(
+                entry, delivers=True, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload)
+            )
         return self._deliver_now(entry, command)
 
     def signal(self, name: str, payload: Any) -> None:
         text = encode_text(payload)
+        is_autocommit = self._is_autocommit()
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)
             entry = entries.find(self._reference)
             refusal = self._refusal_of_signal(entry, name, text)
+            delivers = is_autocommit and not _is_unsent(entry)
             if refusal is None:
-                command = self._store(entry, action=OutboxCommand.Action.SIGNAL, name=name, payload=text)
+                command = self._store(
+                    entry, delivers=delivers, action=OutboxCommand.Action.SIGNAL, name=name, payload=text
+                )
         if refusal is not None:
             raise refusal
-        self._deliver_now(entry, command)
+        if delivers:
+            self._deliver_now(entry, command)
+        else:
+            wake_relay_on_commit(self._alias, command.destination)
 
     def id_in_orbit(self) -> str | None:
         entry = entries.find(self._reference)
@@ -109,21 +121,22 @@ class OutboxControl:
                 return already_signaled(name)
         return None
 
-    def _store(self, entry: OutboxEntry | cancels.Entry | None, **fields: str) -> OutboxCommand:
+    def _store(self, entry: OutboxEntry | cancels.Entry | None, *, delivers: bool, **fields: str) -> OutboxCommand:
+        """Store a command. `delivers` means that this process is about to deliver it."""
         now = timezone.now()
         return OutboxCommand.objects.using(self._alias).create(
             reference=self._reference,
             entry_id=None if entry is None else entry.pk,
             destination=self._destination if entry is None else entry.destination,
-            next_attempt_at=due_time_of_command(self._alias, now),
+            next_attempt_at=now + _OWN_DELIVERY_TIME if delivers else due_time_of_command(self._alias, now),
             created_at=now,
             **fields,
         )
 
     def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
         """Deliver the command, or else leave it to a relay. Return the task if it was a cancel."""
-        if not self._is_autocommit() or _is_unsent(entry) or self._has_pending_before(command):
-            wake_relay_on_commit(self._alias, command.destination)
+        if self._has_pending_before(command):
+            self._leave_to_relay(command)
             return None
         try:
             task = self._send(command, entry.task_id if entry else None)
@@ -134,10 +147,16 @@ class OutboxControl:
                 self._commands.filter(pk=command.pk).delete()
                 raise
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)
-            wake_relay_on_commit(self._alias, command.destination)
+            self._leave_to_relay(command)
             return None
         self._commands.filter(pk=command.pk).delete()
         return task
+
+    def _leave_to_relay(self, command: OutboxCommand) -> None:
+        # A relay that has tried the command in the meantime has set another time, which must stay.
+        untried = self._commands.filter(pk=command.pk, next_attempt_at=command.next_attempt_at)
+        untried.update(next_attempt_at=command.created_at)
+        wake_relay_on_commit(self._alias, command.destination)
 
     @without_retries()
     def _send(self, command: OutboxCommand, task_id: str | None) -> Task | None:

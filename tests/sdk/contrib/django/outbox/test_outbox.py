@@ -16,9 +16,17 @@ from django.db.utils import ConnectionDoesNotExist
 from django.test import Client
 from django.utils import timezone
 
-from orbit_sdk import InvalidArgument, InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated, WaitTimeout
+from orbit_sdk import (
+    ConfigError,
+    InvalidArgument,
+    InvalidRequest,
+    OrbitClient,
+    RetryPolicy,
+    Unauthenticated,
+    WaitTimeout,
+)
 from orbit_sdk.contrib.django.admin import HELP_TEXTS
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict, decode_request, encode_request
@@ -372,3 +380,42 @@ def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(
     pages = "/admin/orbit_outbox/outboxentry/"
     for page, shown in ((pages, "重新发送被拒绝的条目"), (f"{pages}{entry.pk}/change/", 'value="重新发送"')):
         assert shown in admin_client.get(page).content.decode()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("action", ["cancel", "signal"])
+def test_a_relay_does_not_repeat_a_command_that_its_caller_is_delivering(
+    action: str, orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("orbit_sdk.contrib.django.outbox.controls._OWN_DELIVERY_TIME", timedelta(hours=1))
+    write("k")
+    Relay(orbit).run_once()
+    pending_after_relay = []
+
+    def client_that_a_relay_overtakes() -> InMemoryOrbit:
+        Relay(orbit).run_once()
+        pending_after_relay.append(OutboxCommand.objects.count())
+        return orbit
+
+    control = OutboxControl(outbox.reference_of("k"), client_that_a_relay_overtakes)
+    if action == "cancel":
+        control.cancel(None)
+    else:
+        control.signal("go", None)
+
+    assert pending_after_relay == [1]
+    assert not OutboxCommand.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_command_that_its_caller_cannot_deliver_is_due_at_once(orbit: InMemoryOrbit) -> None:
+    write("k")
+    Relay(orbit).run_once()
+
+    def no_client() -> OrbitClient:
+        raise ConfigError("this process has no credentials")
+
+    OutboxControl(outbox.reference_of("k"), no_client).cancel(None)
+    Relay(orbit).run_once()
+
+    assert [task.state for task in orbit.list_tasks()] == ["CANCELED"]

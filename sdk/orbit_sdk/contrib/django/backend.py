@@ -331,10 +331,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             return self.get_result(result_id)
         return building.result_of_entry(self, result_id, entry, refresh=False)
 
-    def wait_for(self, result_id: str, timeout: float | None) -> None:
-        """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
-        if by_id.outbox_entry(self, result_id) is None:  # Only Orbit can know this id.
-            self.get_result(result_id)  # raises TaskResultDoesNotExist
-            self.reader.wait(result_id, timeout)
-        else:
-            by_id.wait_through_outbox(self, result_id, timeout)
+    def wait_for(self, result_id: str, timeout: float | None) -> OrbitTaskResult:
+        """Return the result once the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
+        return by_id.wait_for_result(self, result_id, timeout)

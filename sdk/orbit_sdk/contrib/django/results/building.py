@@ -219,8 +219,18 @@ def result_of_entry(
 
 
 def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
-    row = get_task(backend, result_id, result_id)
-    result = _result_of_row(backend, result_id, row)
+    return result_of_row(backend, result_id, get_task(backend, result_id, result_id))
+
+
+def result_of_row(
+    backend: SendsToOrbit, result_id: str, row: Task, entry: OutboxEntry | None = None
+) -> OrbitTaskResult:
+    """Return the result of a task that has been read already, and whose entry has been sent if it has one."""
+    _require_visible(backend, result_id, row.tags)
+    if entry is None:
+        result = _enqueued_result(backend, result_id, row)
+    else:
+        result = result_of_entry(backend, result_id, entry, refresh=False)
     _read_outcome(result, backend.reader, row)
     return result
 
@@ -228,7 +238,7 @@ def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: OutboxEntry | None) -> OrbitTaskResult:
     row = found.task
     if entry is None:
-        result = _result_of_row(backend, reference_in(row) or row.task_id, row)
+        result = _enqueued_result(backend, reference_in(row) or row.task_id, row)
     else:
         result = result_of_entry(backend, reference_of(entry.key), entry, refresh=False)
     _read_outcome(result, backend.reader, row, found.attempts)
@@ -244,7 +254,7 @@ def reference_in(row: Task) -> str | None:
     return None if call is None else call.reference
 
 
-def _result_of_row(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTaskResult:
+def _enqueued_result(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTaskResult:
     payload = _HIDDEN_PAYLOAD if row.sensitive else row.payload
     result = _stored_result(backend.alias, result_id, row.handler, row.handler_version, payload)
     _apply_enqueue_values(result, _enqueue_values_of_row(result.task, backend.client, row))

@@ -46,7 +46,18 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None
     return entry
 
 
-def wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | None) -> None:
+def wait_for_result(backend: SendsToOrbit, result_id: str, timeout: float | None) -> OrbitTaskResult:
+    entry = outbox_entry(backend, result_id)
+    if entry is None:  # Only Orbit can know this id.
+        read_result(backend, result_id)  # raises TaskResultDoesNotExist
+        return building.result_of_row(backend, result_id, backend.reader.wait(result_id, timeout))
+    if entry.state == "SENT":
+        return building.result_of_row(backend, result_id, backend.reader.wait(entry.task_id, timeout), entry)
+    _wait_through_outbox(backend, result_id, timeout)
+    return read_result(backend, result_id)  # The entry has changed in the meantime.
+
+
+def _wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | None) -> None:
     from orbit_sdk.contrib.django.outbox import entries  # Its models need the app registry.
 
     try:

@@ -27,7 +27,7 @@ class ResultBackend(SendsToOrbit):
     """What a result needs from the backend of its task."""
 
     @abstractmethod
-    def wait_for(self, result_id: str, timeout: float | None) -> None:
+    def wait_for(self, result_id: str, timeout: float | None) -> OrbitTaskResult:
         """Wait until the result's task has finished, or its outcome is unknown."""
 
     @abstractmethod
@@ -104,14 +104,14 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         slot_waits.warn_if_in_task(timeout)
         backend = self._backend()
         try:
-            backend.wait_for(self.id, timeout)
+            ended = backend.wait_for(self.id, timeout)
         except ApiError:  # The error is raised in any case, but a refusal should also show in this result.
             if backend.uses_outbox:
                 stored = backend.get_unrefreshed_result(self.id)
                 if stored.is_finished:  # Orbit refused the task, so the result is FAILED.
                     self._update_from(stored)
             raise
-        self.refresh()
+        self._update_from(ended)
         return self
 
     async def wait_async(self, timeout: float | None = None) -> Self:  # noqa: ASYNC109 (as in `wait`)

@@ -208,6 +208,22 @@ def test_tasks_of_other_kinds_are_skipped_in_few_queries(tasks, orbit):
 
 
 @without_node
+def test_waiting_for_a_finished_task_reads_it_once(tasks, start):
+    result = tasks.add.enqueue(1, 2)
+    start(result.id).finish(result=3)
+
+    with (
+        patch.object(OrbitTables, "rows", autospec=True, side_effect=OrbitTables.rows) as in_orbit,
+        CaptureQueriesContext(connections[PROJECT]) as queries,
+    ):
+        result.wait(10)
+
+    assert result == tasks.add.get_result(result.id)
+    assert result.return_value == 3
+    assert in_orbit.call_count + sum("orbit_outbox" in query["sql"] for query in queries) <= 5
+
+
+@without_node
 def test_a_page_of_results_by_tag_takes_few_queries(tasks, orbit):
     tasks.add.using(tags="page").enqueue_many([((1, 2), {})] * 40)
     Relay(orbit).run_once()

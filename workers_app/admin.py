@@ -32,7 +32,7 @@ from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task
 from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED
-from workers_app.connected_workers import running_per_session, silent_workers, stranded
+from workers_app.connected_workers import running_per_session, stranded, unresponsive_workers
 from workers_app.models import APP_VERSION_MARK, Versions, WorkerSession
 from workers_app.operators import ATTEMPTS_SCANNED_MAX, Right, drain_session, lost_leases
 from workers_app.protocol.closing import DROPPED, INTERNAL_ERROR, CloseCode
@@ -59,7 +59,7 @@ _INVALID_MESSAGE: Final = ("warning", _("The worker sent an invalid message.")) 
 add_tile(
     "workers",
     _("Unresponsive workers"),
-    silent_workers,
+    unresponsive_workers,
     "workers_app.workersession",
     "?silent=1",
     explanation=_("These workers are listed as connected, but their heartbeats have stopped."),

@@ -9,8 +9,8 @@ class WorkersAppConfig(AppConfig):
     def ready(self) -> None:
         from tasks_app.domain.tasks.queries.wait_reasons import register_worker_lookup
         from tasks_app.domain.upkeep.observation import register_attention_kind
-        from workers_app.connected_workers import connected_workers, silent_workers
+        from workers_app.connected_workers import connected_workers, unresponsive_workers
 
         # `tasks_app` may not import this app, so it is given these functions.
         register_worker_lookup(connected_workers)
-        register_attention_kind("silent_workers", silent_workers)
+        register_attention_kind("silent_workers", unresponsive_workers)

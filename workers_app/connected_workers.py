@@ -92,7 +92,7 @@ class _Silent(NamedTuple):
     since: datetime
 
 
-def silent_workers(tenants: Tenants = None) -> AttentionSummary:
+def unresponsive_workers(tenants: Tenants = None) -> AttentionSummary:
     """Returns the sessions that are marked as connected but have no recent heartbeat."""
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)

@@ -1,8 +1,8 @@
 """A bounded pool of database connections, shared fairly by the threads of one process.
 
 Each thread borrows for a *key*, which is usually the application that it is working for. A free connection goes to the
-waiting key with the fewest loans, up to its share (`tasks_app.shares`). The reserve keeps busy tenants from making
-leases expire.
+waiting key with the fewest loans, up to its share (`tasks_app.shares`). The renewal connection keeps busy tenants from
+making leases expire.
 
 An idle server should keep only one connection open, so the pool counts *overlaps*: requests that find a connection in
 use. After few overlaps, the pool becomes *shrunken*: it lends one connection at a time, so that periodic jobs that
@@ -47,14 +47,14 @@ class Loan:
     """The right to use one connection. Without a `session`, the borrower opens one."""
 
     key: Hashable
-    may_use_reserve: bool
+    may_use_renewal_connection: bool
     session: Session | None = None
     granted: threading.Event = field(default_factory=threading.Event)
 
 
 class _Borrower(threading.local):
     key: Hashable = None
-    may_use_reserve = False
+    may_use_renewal_connection = False
     deadline = math.inf  # in `time.monotonic()` seconds; see `transactions.transaction_deadline`
 
 
@@ -70,7 +70,7 @@ class ConnectionPool:
         self._idle: list[Session] = []  # the most recently used last
         self._waiting: list[Loan] = []
         self._held: Counter[Hashable] = Counter()
-        self._reserve: Loan | None = None
+        self._renewal_loan: Loan | None = None
         self._is_shrunken = False
         self._overlaps = 0
 
@@ -78,8 +78,8 @@ class ConnectionPool:
     def waiting(self) -> int:
         return len(self._waiting)
 
-    def acquire(self, seconds: float, *, may_use_reserve: bool = False) -> Loan:
-        loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
+    def acquire(self, seconds: float, *, may_use_renewal_connection: bool = False) -> Loan:
+        loan = Loan(borrower.key, may_use_renewal_connection or borrower.may_use_renewal_connection)
         with self._lock:
             self._waiting.append(loan)
             if self._is_in_use():
@@ -107,8 +107,8 @@ class ConnectionPool:
         with self._lock:
             if session is not None:
                 self._idle.append(session)
-            if loan is self._reserve:
-                self._reserve = None
+            if loan is self._renewal_loan:
+                self._renewal_loan = None
             else:
                 self._held[loan.key] -= 1
                 if not self._held[loan.key]:
@@ -131,7 +131,7 @@ class ConnectionPool:
                 self._idle.pop().close()
 
     def _is_in_use(self) -> bool:
-        return bool(self._held.keys() - {LISTENER_KEY}) or self._reserve is not None
+        return bool(self._held.keys() - {LISTENER_KEY}) or self._renewal_loan is not None
 
     def _may_lend(self) -> bool:
         return not (self._is_shrunken and self._is_in_use())
@@ -141,11 +141,11 @@ class ConnectionPool:
             self._is_shrunken = False
 
     def _lend(self) -> None:
-        """Grants waiting loans: first the reserve, then the other connections. The caller holds the lock."""
-        if self._reserve is None and self._may_lend():
-            self._reserve = next((loan for loan in self._waiting if loan.may_use_reserve), None)
-            if self._reserve is not None:
-                self._grant(self._reserve)
+        """Grants waiting loans: first the renewal connection, then the other connections. The caller holds the lock."""
+        if self._renewal_loan is None and self._may_lend():
+            self._renewal_loan = next((loan for loan in self._waiting if loan.may_use_renewal_connection), None)
+            if self._renewal_loan is not None:
+                self._grant(self._renewal_loan)
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
             free = self.size - 1 - self._held.total()
@@ -189,10 +189,10 @@ def borrow_for(key: Hashable) -> None:
 
 
 @contextmanager
-def using_reserve() -> Iterator[None]:
-    """Lets this thread use the reserved connection. The block must not wait for row locks, or renewals would wait."""
-    before, borrower.may_use_reserve = borrower.may_use_reserve, True
+def using_renewal_connection() -> Iterator[None]:
+    """Lets this thread use the renewal connection. The block must not wait for row locks, or renewals would wait."""
+    before, borrower.may_use_renewal_connection = borrower.may_use_renewal_connection, True
     try:
         yield
     finally:
-        borrower.may_use_reserve = before
+        borrower.may_use_renewal_connection = before

@@ -39,8 +39,8 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._must_reconnect = False
 
     @contextmanager
-    def borrowed(self, *, may_use_reserve: bool = False) -> Iterator[None]:
-        self._begin_use(may_use_reserve=may_use_reserve)
+    def borrowed(self, *, may_use_renewal_connection: bool = False) -> Iterator[None]:
+        self._begin_use(may_use_renewal_connection=may_use_renewal_connection)
         try:
             self.ensure_connection()
             yield
@@ -121,10 +121,10 @@ class PooledWrapper(BaseDatabaseWrapper):
                 self._transaction_has_use = False
                 self._end_use()
 
-    def _begin_use(self, *, may_use_reserve: bool = False) -> None:
+    def _begin_use(self, *, may_use_renewal_connection: bool = False) -> None:
         if self._lender is not None and not self._uses and not self.in_atomic_block:
             seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
-            loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
+            loan = self._lender.acquire(seconds, may_use_renewal_connection=may_use_renewal_connection)
             try:
                 self._attach(loan.session)
             except BaseException:

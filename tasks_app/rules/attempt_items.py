@@ -15,7 +15,7 @@ from tasks_app.errors import OrbitError
 from tasks_app.rules.endings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
-UNKNOWN_TASK: Final = ""  # the `task_id` until the connection fills it in
+NO_TASK_ID: Final = ""  # the `task_id` until the connection fills it in
 NO_TOKEN: Final = 0  # the `fencing_token` that the parser gives an item with a malformed attempt ID or token
 
 

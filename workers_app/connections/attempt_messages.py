@@ -75,7 +75,7 @@ class AttemptMessages:
             # Another connection started it, or the start committed while it was being revoked here.
             attempt = OwnedAttempt(
                 attempt_id=ref.attempt_id,
-                task_id=attempt_items.UNKNOWN_TASK,
+                task_id=attempt_items.NO_TASK_ID,
                 fencing_token=ref.fencing_token,
                 queue_id="",
                 priority=0,
@@ -165,7 +165,7 @@ class AttemptMessages:
         return results
 
     def _is_late(self, item: Item, result: Result) -> bool:
-        is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK
+        is_known = item.ref.task_id != attempt_items.NO_TASK_ID
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
@@ -197,7 +197,7 @@ class AttemptMessages:
                 self._forget(item.ref, running=True)
             elif result.state is not None:
                 attempt = self.owned.drop(item.attempt_id)
-                task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
+                task_id = attempt_items.NO_TASK_ID if attempt is None else attempt.task_id
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
             if item.next is not None and result.next is not None:
                 self._note_start(item.next, result.next)

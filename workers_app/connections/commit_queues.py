@@ -11,14 +11,14 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 
 from django.db import Error, OperationalError
 
-from tasks_app.databases.pool import PoolTimeout, using_reserve
+from tasks_app.databases.pool import PoolTimeout, using_renewal_connection
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks.attempts import attempts, history
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome
 from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.rules.attempt_items import (
-    UNKNOWN_TASK,
+    NO_TASK_ID,
     Answer,
     AttemptRef,
     FinishItem,
@@ -106,7 +106,7 @@ class CommitQueues:
 
 
 def _renew(items: Sequence[RenewItem]) -> list[Result]:
-    with using_reserve():
+    with using_renewal_connection():
         return attempts.renew(_with_tasks(items), wait=False)
 
 
@@ -126,10 +126,10 @@ def _with_tasks[T: Item](items: Sequence[T]) -> Sequence[T]:
     unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)
     for item in items:
         for ref in item.attempts:
-            if ref.task_id == UNKNOWN_TASK:
+            if ref.task_id == NO_TASK_ID:
                 unknown[ref.namespace_id, ref.queue_scope].append(ref)
     for (namespace_id, queue_scope), missing in unknown.items():
         tasks = history.locate(namespace_id, [ref.attempt_id for ref in missing], queue_scope)
         for ref in missing:
-            ref.task_id = tasks.get(ref.attempt_id, UNKNOWN_TASK)
+            ref.task_id = tasks.get(ref.attempt_id, NO_TASK_ID)
     return items

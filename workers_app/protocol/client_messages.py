@@ -16,8 +16,8 @@ import msgspec
 from tasks_app.errors import InvalidArgument, OrbitError
 from tasks_app.instants import parse_rfc3339
 from tasks_app.rules.attempt_items import (
+    NO_TASK_ID,
     NO_TOKEN,
-    UNKNOWN_TASK,
     AttemptRef,
     Declaration,
     ErrorReport,
@@ -193,8 +193,8 @@ def _ref(item: frames.HeldItem) -> AttemptRef:
         and _POSITIVE_INTEGER.fullmatch(token)
         and (number := int(token)) <= _FENCING_TOKEN_MAX
     ):
-        return AttemptRef(UNKNOWN_TASK, attempt_id, number, "")
-    return AttemptRef(UNKNOWN_TASK, attempt_id[:_ECHO_LENGTH_MAX], NO_TOKEN, "")
+        return AttemptRef(NO_TASK_ID, attempt_id, number, "")
+    return AttemptRef(NO_TASK_ID, attempt_id[:_ECHO_LENGTH_MAX], NO_TOKEN, "")
 
 
 def _release_item(sent: frames.ReleaseItem) -> Item:

@@ -65,7 +65,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
             raise OperationalError("database is locked by another thread of this process")
         try:
             # Lease renewals wait for this writer anyway, so it may use their connection rather than wait for readers.
-            with self.borrowed(may_use_reserve=True):
+            with self.borrowed(may_use_renewal_connection=True):
                 self._set_lock_timeout(ends_at - time.monotonic())
                 yield
         finally:

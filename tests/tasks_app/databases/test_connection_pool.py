@@ -10,7 +10,14 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import DatabaseError, Error, OperationalError, connection, connections, transaction
 
-from tasks_app.databases.pool import LISTENER_KEY, OVERLAPS_MAX, PoolTimeout, borrow_for, pooling, using_reserve
+from tasks_app.databases.pool import (
+    LISTENER_KEY,
+    OVERLAPS_MAX,
+    PoolTimeout,
+    borrow_for,
+    pooling,
+    using_renewal_connection,
+)
 from tasks_app.databases.transactions import (
     CommitOutcomeUnknown,
     is_database_unavailable,
@@ -39,8 +46,8 @@ def pool(tenant):
         yield pool
         # No loan has leaked.
         with taken(pool, *"abcde"):
-            reserve = pool.acquire(0, may_use_reserve=True)
-            pool.release(reserve, reserve.session)
+            renewal = pool.acquire(0, may_use_renewal_connection=True)
+            pool.release(renewal, renewal.session)
 
 
 @contextlib.contextmanager
@@ -179,11 +186,11 @@ def test_failures_to_connect_use_up_no_places(pool, monkeypatch):
     assert names()
 
 
-def test_a_full_pool_is_unavailable_except_for_the_reserve(pool):
+def test_a_full_pool_is_unavailable_except_for_renewals(pool):
     with taken(pool, *"abcde"), transaction_deadline(time.monotonic()):
         with pytest.raises(PoolTimeout, match="ORBIT_DATABASE_CONNECTIONS is 6") as caught:
             names()
-        with using_reserve():
+        with using_renewal_connection():
             assert run_transaction(lambda tx: names())
 
     assert is_database_unavailable(caught.value)

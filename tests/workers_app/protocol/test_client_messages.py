@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app.limits import HORIZON_MS_MAX, JSON_DEPTH_MAX, RESULT_BYTES_MAX
-from tasks_app.rules.attempt_items import NO_TOKEN, UNKNOWN_TASK, AttemptRef, ErrorReport, FinishItem, Item, RenewItem
+from tasks_app.rules.attempt_items import NO_TASK_ID, NO_TOKEN, AttemptRef, ErrorReport, FinishItem, Item, RenewItem
 from tasks_app.rules.endings import Report
 from tasks_app.states import Policy
 from tests.workers_app.protocol.frames import (
@@ -35,7 +35,7 @@ from workers_app.protocol import client_messages as messages
 from workers_app.protocol.client_messages import Capability, Hello, LogItem, parse_client_message
 from workers_app.protocol.closing import ProtocolError
 
-HELD = AttemptRef(UNKNOWN_TASK, ATTEMPT_ID, 7, "")
+HELD = AttemptRef(NO_TASK_ID, ATTEMPT_ID, 7, "")
 
 
 def items(kind: str, *sent: Frame | str) -> Any:

@@ -6,15 +6,16 @@ temporary file. If it is *streamed*, a thread is still appending to that file.
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from email.utils import formatdate
 from functools import lru_cache
 from io import BytesIO
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, Protocol
 from urllib.parse import unquote_to_bytes
 
 from twisted.web import http
 
+from orbit_project.config.setting_values import Network
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http import refusals
 from orbit_project.serving.http.messages import Head, Response, origin_form, read_head
@@ -23,7 +24,6 @@ from tasks_app import limits
 from tasks_app.errors import Internal, InvalidArgument
 
 if TYPE_CHECKING:
-    from orbit_project.serving.sockets.daphne_server import OrbitServer
     from tasks_app.observability.telemetry import TokenOwner
 
 BATCH_PATHS = (b"/v1/tasks:batch", b"/v1/outbox:deliver")
@@ -38,6 +38,16 @@ def _body_bytes_max(path: bytes) -> int:
     return limits.BATCH_BODY_BYTES_MAX if path in BATCH_PATHS else limits.BODY_BYTES_MAX
 
 
+class HttpServer(Protocol):
+    """What a request needs of the server that has accepted its connection."""
+
+    trusted_proxies: Sequence[Network]
+    front: Callable[[OrbitRequest], None]
+    is_draining: bool
+    exchanges: set[OrbitRequest]
+    uploads_bytes: int
+
+
 class OrbitRequest(http.Request):
     """It belongs to the event loop's thread, but any thread may read `gone`."""
 
@@ -47,7 +57,7 @@ class OrbitRequest(http.Request):
 
     def __init__(self, channel: OrbitChannel, *args: Any) -> None:
         super().__init__(channel, *args)
-        self.server: OrbitServer = channel.factory.server
+        self.server: HttpServer = channel.factory.server
         self.gone = False
         self._owner: TokenOwner | None = None
         self._started_at = time.monotonic()

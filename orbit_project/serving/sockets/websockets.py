@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from autobahn.util import encode_truncate
 from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
@@ -14,15 +14,21 @@ from orbit_project.serving.sockets.read_receipts import ReadReceipts
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, Unavailable
 
-if TYPE_CHECKING:
-    from orbit_project.serving.sockets.daphne_server import OrbitServer
-
 CLOSE_NO_CODE, CLOSE_DROPPED, CLOSE_NOT_TEXT, CLOSE_INTERNAL, CLOSE_SILENT = 1005, 1006, 1007, 1011, 4408
 INBOX_FRAMES_MAX = limits.INBOUND_FRAMES_IN_FLIGHT_MAX
 INBOX_BYTES_MAX = 2 * limits.FRAME_BYTES_MAX  # 64 of the longest frames would be 64 MiB for each connection
 CLOSE_HANDSHAKE_SECONDS = 2
 _CLOSE_NORMAL = 1000
 _CLOSE_REASON_BYTES_MAX = 123  # A close frame has at most 125 bytes, two of which are the code.
+
+
+class WebSocketServer(Protocol):
+    """What a connection needs of the server that has accepted it."""
+
+    silence_seconds: float
+    websockets: set[OrbitWebSocket]
+
+    def protocol_disconnected(self, protocol: OrbitWebSocket) -> None: ...
 
 
 class Inbox(asyncio.Queue[dict[str, Any]]):
@@ -57,7 +63,7 @@ class OrbitWebSocket(WebSocketProtocol):
     Data is *unsent* while the transport's buffer is full, and *unread* until a pong confirms it.
     """
 
-    server: OrbitServer
+    server: WebSocketServer
     state: int
     application_queue: Inbox | None = None  # from the end of a valid handshake on
 
@@ -243,7 +249,7 @@ class OrbitWebSocket(WebSocketProtocol):
 class OrbitWebSocketFactory(WebSocketFactory):
     protocol = OrbitWebSocket
 
-    def __init__(self, server: OrbitServer) -> None:
+    def __init__(self, server: WebSocketServer) -> None:
         super().__init__(server, server="")
         self.setProtocolOptions(
             versions=[13],  # only RFC 6455, and none of its drafts

@@ -1,32 +1,20 @@
-"""The App class: a set of tasks that share a configuration, a client and a worker.
-
-Most of the state is about choosing the client. The first of these that applies is used:
-
-1. Inside the test helper `orbit_in_memory`, the in-memory client.
-2. The client or credentials that the App was given in code, or else the credentials in the environment.
-3. With `Config(outbox=True)`, the client of the Django project in which the App runs.
-4. Otherwise a new client, with the credentials of that Django project.
-"""
+"""The App class: a set of tasks that share a configuration, a client and a worker."""
 
 # The first matching overload of `task` is the right one.
 # mypy: disable-error-code="overload-overlap"
 
-import os
 import sys
-import threading
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk.app import sending
+from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.follow_ups import AppFollowUps, names_with
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask
-from orbit_sdk.client import in_memory
-from orbit_sdk.client.queue_names import with_queue_lookup
-from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
 from orbit_sdk.models.queues import Queue
@@ -60,7 +48,7 @@ class WorkerOptions(TypedDict, total=False):
     name: str | None
 
 
-class App:
+class App(AppClient):
     """A set of tasks for a STRICT namespace. In an AGED namespace, priorities are 0 to 9 and queues have no weights.
 
         app = App(Config(queues={"email": QueueConfig(weight=3)}))
@@ -78,72 +66,12 @@ class App:
     def __init__(self, config: Config | None = None, *, client: OrbitClient | None = None) -> None:
         if config and not isinstance(config, Config):
             raise ConfigError(f"App takes a Config, such as App(Config(default_queue=…)), not {config!r}")
-        self.config = config or Config()
+        super().__init__(config or Config(), client)
         self.config.check()
         # The keys have the form "name@version".
         self.tasks: dict[str, AppTask[Any, Any]] = {}
-        self._client = client
-        self._has_given_client = client is not None  # whether `_client` came from the caller
-        self._uses_project = False  # whether `_client` has the credentials of a Django project
         # Orbit records which App owns a schedule. The name of the module that creates the App helps to identify it.
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
-        self._locks: dict[int, threading.Lock] = {}  # by process ID
-
-    @property
-    def _lock(self) -> threading.Lock:
-        """This process's lock. A forked child could never acquire a lock that another thread held during the fork."""
-        return self._locks.setdefault(os.getpid(), threading.Lock())
-
-    @property
-    def credentials(self) -> Credentials:
-        """The credentials from the configuration or, by default, the environment. Raises ConfigError."""
-        # `in_memory.orbit` is the client of the test helper `orbit_in_memory`, and otherwise None.
-        return (in_memory.orbit or self._own_client()).credentials
-
-    @property
-    def client(self) -> OrbitClient:
-        """The app's client, created on first use. Inside `orbit_in_memory`, this is the in-memory client."""
-        if in_memory.orbit is not None:
-            return in_memory.orbit
-        if not self._has_own_credentials and (project_client := sending.project_client(self)):
-            return project_client
-        return self._own_client()
-
-    def _own_client(self) -> OrbitClient:
-        """Return the client that was passed in, or build one on first use.
-
-        Without credentials in the code or the environment, `Credentials.from_env` uses those of a Django project.
-        """
-        with self._lock:
-            if self._client is None:
-                self._uses_project = not self._has_own_credentials
-                credentials = self.config.credentials or Credentials.from_env()
-                self._client = OrbitClient.from_credentials(with_queue_lookup(credentials))
-            return self._client
-
-    @property
-    def _has_own_credentials(self) -> bool:
-        """Whether the App's credentials come from code or from the environment, and not from a Django project.
-
-        Unlike `has_own_client`, this also counts the environment. Once `_client` has been built from the environment,
-        the answer stays True even if the variables are removed.
-        """
-        in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-        was_built_with_own = self._client is not None and not self._uses_project
-        return self.has_own_client or in_environment or was_built_with_own
-
-    @property
-    def has_own_client(self) -> bool:
-        """Whether the App was given a client or credentials in code."""
-        return self.config.credentials is not None or self._has_given_client
-
-    def close(self) -> None:
-        """Close the client."""
-        with self._lock:
-            client, self._client = self._client, None
-            self._has_given_client = False
-        if client is not None:
-            client.close()
 
     # The overloads only tell a type checker what kind of task results. `task_types.py` explains them.
     @overload

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
+from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.typed_marks import unwrapped
@@ -13,7 +14,6 @@ from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.large_flows import full_result
-lazy from orbit_sdk.app.app import App
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 
@@ -66,7 +66,7 @@ class TaskHandle[R](Controls):
     _restore: Callable[[Any], Any] | None = None
     _key: str | None = None  # the call's idempotency key, which tells it from other calls that share its task
 
-    def __init__(self, app: App, accepted: Accepted, key: str | None = None) -> None:
+    def __init__(self, app: AppClient, accepted: Accepted, key: str | None = None) -> None:
         self._app = app
         self._key = key
         self.accepted = accepted
@@ -162,7 +162,7 @@ class TaskHandle[R](Controls):
 class FoundHandle(TaskHandle[Any]):
     """The handle of a task that was looked up by its ID. It has no receipt."""
 
-    def __init__(self, app: App, task_id: str) -> None:
+    def __init__(self, app: AppClient, task_id: str) -> None:
         self._app = app
         self._task_id = task_id
 

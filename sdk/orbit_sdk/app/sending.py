@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
 from orbit_sdk.errors import ConfigError
@@ -17,7 +18,6 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
-lazy from orbit_sdk.app.app import App
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 T = TypeVar("T")
@@ -26,11 +26,13 @@ T = TypeVar("T")
 class OutboxWriter(Protocol):
     """Writes tasks to an outbox and returns their handles. The Django integration's `OutboxHandle` implements it."""
 
-    def write(self, app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]: ...
+    def write(self, app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[Any]: ...
 
-    def write_many(self, app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]: ...
+    def write_many(
+        self, app: AppClient, calls: Sequence[Outgoing], definition: Definition
+    ) -> list[TaskHandle[Any]]: ...
 
-    def find(self, app: App, result_id: str) -> Found: ...
+    def find(self, app: AppClient, result_id: str) -> Found: ...
 
     def write_schedule_change(self, name: str, change: ScheduleChange) -> None: ...
 
@@ -45,7 +47,7 @@ def tenants() -> Tenants:
     return kind()
 
 
-def send(app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
+def send(app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
     """Submit the call, directly or through the outbox, and return its handle."""
     if app.config.outbox:
         check_before_sending(app, call.template)
@@ -53,7 +55,7 @@ def send(app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
     return TaskHandle(app, submit_call(app.client, call, definition, seconds=app.config.submit_seconds), call.key)
 
 
-def send_many(app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
+def send_many(app: AppClient, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
     """Like `send` for each call, with few statements or requests."""
     if app.config.outbox:
         # Checking the first is enough. The others differ only in their arguments and keys, which are checked already.
@@ -64,7 +66,7 @@ def send_many(app: App, calls: Sequence[Outgoing], definition: Definition) -> li
     return [TaskHandle(app, accepted, call.key) for call, accepted in zip(calls, receipts, strict=True)]
 
 
-def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
+def send_schedule_change(app: AppClient, name: str, change: ScheduleChange) -> None:
     """Set or delete the schedule `name`, directly or through the outbox."""
     if app.config.outbox:
         _outbox().write_schedule_change(name, change)
@@ -72,7 +74,7 @@ def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
         change.send(app.client)
 
 
-def check_before_sending(app: App, task: SubmitTask) -> None:
+def check_before_sending(app: AppClient, task: SubmitTask) -> None:
     """Raise ConfigError if Orbit would refuse the task.
 
     A task from the outbox or from a flow reaches Orbit later, when its caller can no longer see a refusal.
@@ -81,7 +83,7 @@ def check_before_sending(app: App, task: SubmitTask) -> None:
         check_submission(task, partial(policy_of_app, app))
 
 
-def policy_of_app(app: App) -> Policy | None:
+def policy_of_app(app: AppClient) -> Policy | None:
     """The policy (STRICT or AGED) of the App's namespace, or None if finding it out would need a request."""
     if app.config.outbox:
         _outbox()  # It raises ConfigError outside a Django project.
@@ -99,7 +101,7 @@ def policy_of_app(app: App) -> Policy | None:
         return None
 
 
-def find(app: App, result_id: str) -> Found:
+def find(app: AppClient, result_id: str) -> Found:
     """Look up a task by the `id` of its handle. Raises NotFound."""
     if app.config.outbox:
         return _outbox().find(app, result_id)
@@ -107,12 +109,7 @@ def find(app: App, result_id: str) -> Found:
     return Found(FoundHandle(app, task.task_id), task.handler, task.handler_version, task.tags)
 
 
-def project_client(app: App) -> OrbitClient | None:
-    """The client of the Django project whose outbox the App uses, if there is one."""
-    return _outbox().project_client() if app.config.outbox and project_part("outbox") else None
-
-
-async def in_thread[T](app: App, function: Callable[[], T]) -> T:
+async def in_thread[T](app: AppClient, function: Callable[[], T]) -> T:
     """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
     with workflow_calls.from_coroutine():
         if app.config.outbox:

@@ -185,8 +185,3 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     def close(self) -> None:
         self._begin_pending = False
         super().close()
-
-    @property
-    def collation_exact(self) -> str:
-        """The collation under which `A` is not `a`, `é` is not `e`, and a trailing blank counts."""
-        return "utf8mb4_nopad_bin" if self.mysql_is_mariadb else "utf8mb4_0900_bin"

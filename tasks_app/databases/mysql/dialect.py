@@ -17,7 +17,7 @@ from tasks_app.databases.dialect import (
 )
 
 if TYPE_CHECKING:
-    from tasks_app.databases.mysql.base import DatabaseWrapper
+    from django.db.backends.mysql.base import DatabaseWrapper
 
 
 class MySQLDialect(Dialect):
@@ -103,7 +103,9 @@ class MySQLDialect(Dialect):
     def exact_text_type(self, column: str, connection: BaseDatabaseWrapper, *, ascii_only: bool = False) -> str:
         if ascii_only:
             return f"{column} CHARACTER SET ascii COLLATE ascii_bin"
-        return f"{column} CHARACTER SET utf8mb4 COLLATE {cast('DatabaseWrapper', connection).collation_exact}"
+        # Under these collations, `A` is not `a`, `é` is not `e`, and a trailing blank counts.
+        collation = "utf8mb4_nopad_bin" if cast("DatabaseWrapper", connection).mysql_is_mariadb else "utf8mb4_0900_bin"
+        return f"{column} CHARACTER SET utf8mb4 COLLATE {collation}"
 
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         return self.exact_text_type("mediumtext", connection)

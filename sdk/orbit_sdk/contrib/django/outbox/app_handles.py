@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 
-from orbit_sdk.app import App
+from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
@@ -43,7 +43,7 @@ class SupersededInOutbox(TaskSuperseded):
 class OutboxHandle(TaskHandle[Any]):
     """A task that is sent after the transaction commits. `task_id` and `task` need it to have been sent."""
 
-    def __init__(self, app: App, reference: str, *, deduplicated: bool = False) -> None:
+    def __init__(self, app: AppClient, reference: str, *, deduplicated: bool = False) -> None:
         self._deduplicated = deduplicated
         self._app = app
         self.reference = reference
@@ -51,17 +51,17 @@ class OutboxHandle(TaskHandle[Any]):
         self._prunable_at = datetime.now(UTC) + SHORTEST_PERIOD
 
     @classmethod
-    def write(cls, app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
+    def write(cls, app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
         (earlier,) = write_call(call, definition).earlier
         return cls(app, reference_of(call.key), deduplicated=earlier is not None)
 
     @classmethod
-    def write_many(cls, app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
+    def write_many(cls, app: AppClient, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
         pairs = zip(calls, write_calls(calls, definition).earlier, strict=True)
         return [cls(app, reference_of(call.key), deduplicated=earlier is not None) for call, earlier in pairs]
 
     @classmethod
-    def find(cls, app: App, result_id: str) -> Found:
+    def find(cls, app: AppClient, result_id: str) -> Found:
         """Look up a task in the outbox, or else in Orbit, which may keep it for longer."""
         handle = cls(app, result_id)
         entry = outbox.find(result_id)

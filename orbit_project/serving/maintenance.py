@@ -20,6 +20,7 @@ from tasks_app.domain.reports.task_names import names_of
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.tasks.sweeps.sweeper import Sweeper
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
@@ -38,10 +39,10 @@ FOLDING_STOP_SECONDS = 3.0  # the same for the last run of the loop `ranking`
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
-    parents = ParentWaker()
+    parents, sweeper = ParentWaker(), Sweeper(load)
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
-        Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load, due_at=sweeps.next_due_at),
+        Loop("sweep", 0.5, sweeper.step, wake=sweeper.wakeup, load=load, due_at=sweeps.next_due_at),
         Loop("resource keys", 1.0, _recheck_keys_and_sequences, load=load),
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
         Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),  # Once a plan has fired, more may be due.

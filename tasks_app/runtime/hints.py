@@ -6,10 +6,12 @@ from dataclasses import dataclass
 from enum import Enum
 
 logger = logging.getLogger(__name__)
+DUE_SOON_US = 1_000_000  # The periodic sweeps find a later task in time.
 
 
 class HintKind(Enum):
     WORK_ADDED = "work_added"
+    DUE_SOON = "due_soon"  # a task was scheduled within `DUE_SOON_US`
     CAME_DUE = "came_due"  # a task of the application is due; another node may have made it claimable
     PERMIT_FREED = "permit_freed"  # a task of the queue or its application ended or was released
     LIMITS_CHANGED = "limits_changed"  # of the queue, or of the namespace if no queue is given; includes pausing

@@ -37,7 +37,7 @@ from tasks_app.observability import tallies, telemetry
 from tasks_app.observability.task_metrics import Ended, recorder
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
 from tasks_app.runtime.announcements import announcer
-from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, publish
 from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 
 _NO_LEASE: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
@@ -334,6 +334,9 @@ class Ledger:
         for name, value in columns.items():
             if name != "state" and hasattr(task, name):
                 setattr(task, name, value)
+        is_rescheduled = "available_at" in columns and columns.get("state", task.state) == TaskState.SCHEDULED
+        if is_rescheduled and task.available_at < self.tx.now_us + DUE_SOON_US:
+            self.hint(Hint(HintKind.DUE_SOON))
 
     def _count_event(self, task: TaskRow, columns: Mapping[str, Any], event: EventType) -> None:
         if event is EventType.STARTED:

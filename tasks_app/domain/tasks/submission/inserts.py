@@ -30,7 +30,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.announcements import announcer
-from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, publish
 from tasks_app.shared.tags import encode_tags
 from tasks_app.shared.task_fields import stored_options
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
@@ -178,6 +178,9 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], refs: Refs, clai
             detail=TaskState.READY.value if is_claimed else "",
         )
         hints.append(hint)
+    scheduled = (task for _, task, _ in new_tasks if task.state is TaskState.SCHEDULED)
+    if any(task.available_at < task.created_at + DUE_SOON_US for task in scheduled):
+        hints.append(Hint(HintKind.DUE_SOON))
     publish(*hints)
     announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
     for _, task, _ in new_tasks:

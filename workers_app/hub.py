@@ -241,7 +241,7 @@ class WorkersHub:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
             elif hint.kind is HintKind.LIMITS_CHANGED:  # It may be a pause, which their starts have already passed.
                 for session in self._in_namespace(hint.namespace_id):
-                    session.offers.withdraw_withheld()
+                    session.offers.withdraw_withheld(hint.queue_id)
 
     def _owners(self, hint: Hint) -> list[tuple[Session, str]]:
         """Returns the sessions that own the hint's attempt, with its id. Another server's event names only the task."""

@@ -246,3 +246,37 @@ def test_a_start_that_committed_unnoticed_is_undone(node, behind_proxy):
     offer = worker.expect("offer")
     assert (task_id(offer), offer["task"]["attempt"]) == (task, 1)
     assert undone(node, task) == ["RETRY_SCHEDULED"]
+
+
+@pytest.mark.server_only("the proxy needs a database server")
+def test_the_withheld_task_of_a_worker_that_dies_in_an_outage_goes_back(node, behind_proxy):
+    cut_off, proxy = behind_proxy
+    worker = busy_worker(cut_off)
+    _, withheld = withhold(cut_off, worker)
+    proxy.refuse()
+    proxy.cut()
+    worker.close()
+    outage(cut_off, proxy, "closing a session")
+    eventually(lambda: standing(node, withheld) == ("READY", 0), 20)
+
+
+@pytest.mark.server_only("SQLite has no row locks")
+def test_no_offer_overtakes_a_start_that_is_being_undone(node):
+    worker = busy_worker(node, slots=2)
+    first, _ = worker.claim(retry=SAFE), worker.claim(retry=SAFE)
+    withheld, behind = node.submit(), node.submit(retry=SAFE)
+    eventually(lambda: standing(node, behind) == ("RUNNING", 1))
+    with node.locking("task", [withheld]):
+        node.api.post(f"/v1/queues/{node.queue_id}:pause", {}).expect(200)
+        worker.finish(first)
+        assert_no_offer(worker)
+    assert task_id(worker.expect("offer")) == behind
+
+
+def test_a_pause_of_another_queue_withdraws_nothing(node):
+    worker = busy_worker(node)
+    running, withheld = withhold(node, worker)
+    node.api.post(f"/v1/queues/{node.queue()}:pause", {}).expect(200)
+    worker.finish(running)
+    assert task_id(worker.expect("offer")) == withheld
+    assert undone(node, withheld) == []

@@ -8,8 +8,9 @@ from workers_app.background import Background
 
 
 class OfferQueue:
-    """An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of their
-    IDs. `on_stopped` is also called after an error.
+    """The offers that have not been sent. `on_stopped` is also called after an error.
+
+    An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of IDs.
     """
 
     def __init__(

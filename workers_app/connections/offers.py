@@ -155,16 +155,26 @@ class Offers:
         self._unsent.start_sending()
 
     def _must_wait(self, offer: Offer) -> bool:
+        if not self._owned.suiting_unsafe_starts:
+            return False
+        # If this server died after a later offer, the resuming worker could not tell that it never got that attempt.
+        if any(attempt.stage is Stage.WITHDRAWN and attempt.is_unsafe_start for attempt in self._owned):
+            return True
         attempt = self._owned.get(offer.task.attempt_id or "")
         return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
 
-    def withdraw_withheld(self) -> None:
-        self.withdraw([attempt for attempt in self._owned if attempt.is_withheld])
+    def withdraw_withheld(self, queue_id: str = "") -> None:
+        """Withdraws those of one queue, or of all."""
+        self.withdraw(
+            [attempt for attempt in self._owned if attempt.is_withheld and queue_id in ("", attempt.queue_id)]
+        )
 
     def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
         attempts = [OwnedAttempt.of(task, is_delivered=False) for task in tasks if task.state is TaskState.RUNNING]
-        if attempts:
-            self._background.spawn(self._attempts.release_unstarted(attempts))
+        for attempt in attempts:
+            attempt.suits_unsafe_start = True
+            self._owned.add(attempt)
+        self.withdraw(attempts)
 
     # -- Silence
 
@@ -251,7 +261,7 @@ class Offers:
         unstarted = [attempt for attempt in self._owned.unstarted_newest_first() if attempt.queue_id in queue_ids]
         if unstarted:
             await self.revoke(unstarted, RevokeReason.QUEUE_PAUSED)
-            self.request_tasks()
+            self._on_released()
 
     async def revoke(self, unstarted: Sequence[OwnedAttempt], reason: RevokeReason) -> None:
         released = set(await self._attempts.release_unstarted(unstarted))

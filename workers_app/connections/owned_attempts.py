@@ -71,8 +71,12 @@ class OwnedAttempt:
         return self.stage in (Stage.OFFERED, Stage.REPORTED)
 
     @property
+    def is_unsafe_start(self) -> bool:
+        return self.is_running and self.suits_unsafe_start
+
+    @property
     def is_withheld(self) -> bool:
-        return self.stage is Stage.QUEUED and self.is_running and self.suits_unsafe_start
+        return self.stage is Stage.QUEUED and self.is_unsafe_start
 
     def as_ref(self, namespace_id: str) -> AttemptRef:
         """Identifies the attempt for a release. Release a running one only if its offer was never sent."""

@@ -12,7 +12,7 @@ from tasks_app.rules.attempt_items import Result, Starter
 from tasks_app.rules.inquiries import Subject
 from tasks_app.runtime.overload import Load
 from workers_app import sessions, telemetry
-from workers_app.background import Background, logging_errors
+from workers_app.background import Background
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
@@ -237,4 +237,8 @@ class Session:
         close = self._in_db_thread(
             lambda: sessions.close_session(self.session_id, connection_id, unstarted=unstarted, closure=closure)
         )
-        await logging_errors(close, "closing a session")
+        try:
+            await close
+        except Exception as error:  # Reservations expire, but a withheld task would become UNKNOWN.
+            telemetry.failed("closing a session", error)
+            self.offers.withdraw_withheld()

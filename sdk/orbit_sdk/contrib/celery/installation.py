@@ -54,7 +54,7 @@ def refuse_result_backend(**options: object) -> NoReturn:
 def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(apply_async)
     def send(members: group, *args: Any, **options: Any) -> Any:
-        if not uses_orbit(members.app) or members.app.conf.task_always_eager:
+        if not uses_orbit(members.app) or members.app.conf.task_always_eager or _has_generator(members):
             return apply_async(members, *args, **options)
         from orbit_sdk.contrib.celery.project import require_django
 
@@ -65,6 +65,15 @@ def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
             return apply_async(members, *args, **options)
 
     return send
+
+
+def _has_generator(signature: object) -> bool:
+    """Celery sends a generator's tasks as it yields them, so the generator may wait for the earlier ones to run."""
+    tasks = getattr(signature, "tasks", ())
+    if isinstance(tasks, group):  # a chord's header
+        return _has_generator(tasks)
+    # Celery wraps a generator in a subclass of list.
+    return type(tasks) not in (list, tuple) or any(map(_has_generator, tasks))
 
 
 def _prepare_beat(sender: Any, **kwargs: object) -> None:

@@ -72,7 +72,7 @@ class Outgoing:
 class _GroupBatch:
     """Collects the members of a group while it is sent, and writes them in the order of their calls.
 
-    A group's generator is the project's code, which can be slow, open a transaction, or send a task and wait for it.
+    The project's receivers of publish signals run meanwhile, and may open a transaction or send a task of their own.
     """
 
     def __init__(self) -> None:

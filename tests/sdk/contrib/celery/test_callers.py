@@ -150,7 +150,7 @@ def test_a_call_is_one_statement_on_postgresql(web):
 @pytest.mark.each_engine
 @pytest.mark.parametrize("send", ["group(members).delay()", "chord(members, echo.s()).delay()"])
 def test_the_members_of_a_group_share_statements(web, send):
-    assert web(f"statements_of(lambda members=map(echo.s, range(250)): {send})") <= 20
+    assert web(f"statements_of(lambda members=list(map(echo.s, range(250))): {send})") <= 20
     assert web("sent_values()") == list(range(250))
     assert web("counts()") == [250, 250]
 
@@ -162,27 +162,26 @@ def test_a_group_keeps_the_order_of_members_of_every_kind(web):
     assert web("sent_values()") == [0, 1, 2, 3, 4, "5"]
 
 
-def test_a_rollback_in_the_generator_of_a_group_undoes_only_its_own_call(web):
+@pytest.mark.parametrize("canvas", ["group(members)", "group(echo.s(0), group(members))"])
+def test_the_members_from_a_generator_are_sent_as_it_yields_them(web, canvas):
+    assert web(f"sent_before_last_member(lambda members: {canvas})") >= 6
+
+
+def test_a_rollback_while_a_group_is_sent_undoes_only_its_own_call(web):
     web("send_group(lambda: atomically(lambda: echo.delay('undone'), rollback=True))")
 
     assert web("sent_values()") == list(range(10))
 
 
-def test_a_call_in_the_generator_of_a_group_is_sent_at_once(web):
-    assert web("send_group(lambda: sent(echo.delay('other'))[0])") is None
+def test_a_call_while_a_group_is_sent_follows_the_earlier_members(web):
+    web("send_group(lambda: echo.delay('other'))")
+
+    assert web("sent_values()") == [*range(6), "other", *range(6, 10)]
 
 
-def test_an_error_in_the_generator_of_a_group_leaves_the_earlier_members_sent(web):
-    assert "ZeroDivisionError" in web("send_group(lambda: 1 / 0)")["raised"]
-    assert web("sent_values()")[:3] == [0, 1, 2]
-
-
-@pytest.mark.each_engine
-def test_an_error_that_breaks_the_transaction_of_a_group_reaches_the_caller(web):
-    duplicate = "Worker.objects.create(name='celery@a:1', seen_at=0)"
-
-    assert "IntegrityError" in web(f"add_workers(), atomically(lambda: send_group(lambda: {duplicate}))")["raised"]
-    assert web("counts()") == [0, 0]
+def test_an_invalid_member_of_a_group_leaves_the_earlier_members_sent(web):
+    assert "EncodeError" in web("group(echo.s(0), echo.s(1), echo.s(object())).delay()")["raised"]
+    assert web("sent_values()") == [0, 1]
 
 
 @pytest.mark.parametrize("block", ["atomically", "in_memory"])

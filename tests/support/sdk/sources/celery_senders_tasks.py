@@ -89,14 +89,30 @@ def sent_values():
 
 
 def send_group(meanwhile):
-    """Send a group of ten from a generator, which calls `meanwhile` after six of them."""
+    """Send a group of ten, and call `meanwhile` from a receiver after six of them."""
+
+    def receive(body, **kwargs):
+        if tuple(body[0]) == (6,):
+            meanwhile()
+
+    signals.before_task_publish.connect(receive)
+    try:
+        group([echo.s(number) for number in range(10)]).delay()
+    finally:
+        signals.before_task_publish.disconnect(receive)
+
+
+def sent_before_last_member(canvas_of):
+    """Return the number of entries at the time when a generator yields the last of ten members."""
+    seen = []
 
     def members():
-        yield from map(echo.s, range(6))
-        meanwhile()
-        yield from map(echo.s, range(6, 10))
+        yield from map(echo.s, range(9))
+        seen.append(OutboxEntry.objects.count())
+        yield echo.s(9)
 
-    group(members()).delay()
+    canvas_of(members()).delay()
+    return seen[0]
 
 
 def atomically(function, rollback=False):

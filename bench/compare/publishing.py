@@ -11,7 +11,7 @@ from bench.compare.workloads import ARRIVALS, LIGHT_RATES, WORKLOADS
 
 MARKED_PART = re.compile(r"(<!-- make compare: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 CHARTS = {"sustained": ("comparison.svg", report.chart_panels), "fleet": ("fleet.svg", report.fleet_panels)}  # by part
-FLEET_ROWS = ("fleet", "fleet-keys", "fleet-limit", "fleet-relay")
+FLEET_ROWS = ("fleet-one-postgres", "fleet", "fleet-keys", "fleet-limit", "fleet-relay")
 
 
 @dataclass(frozen=True)

@@ -91,17 +91,24 @@ def test_a_schedule_keeps_the_fairness_key_and_is_not_debounced(app: App, client
     assert (task["queue_id"], task["fairness_key"], "debounce" in task) == (QUEUE, "staff", False)
 
 
-def test_a_call_that_is_sent_again_does_not_follow_a_later_one_of_its_burst(api: FakeApi, app: App) -> None:
+@pytest.mark.parametrize(
+    "statuses", [("REJECTED", "ACCEPTED", "REJECTED"), ("UNKNOWN", "NOT_ATTEMPTED", "NOT_ATTEMPTED")]
+)
+def test_a_call_that_is_sent_again_does_not_follow_a_later_one_of_its_burst(
+    api: FakeApi, app: App, statuses: tuple[str, ...]
+) -> None:
     index = app.task(name="index", debounce=Debounce(lambda doc, version: doc, 5))(lambda doc, version: None)
-    api.success(batch_object([batch_item(0, "UNKNOWN"), batch_item(1)]))
-    api.success(accepted_object(), 201)
-    api.success(batch_object([batch_item(0)]))
+    calls = [["a", 1], ["b", 1], ["a", 2]]
+    repeated = [call for call, status in zip(calls, statuses, strict=True) if status != "ACCEPTED"]
+    api.success(batch_object([batch_item(position, status) for position, status in enumerate(statuses)]))
+    for _ in repeated:
+        api.success(accepted_object(), 201)
 
-    index.enqueue_many([(("a", 1), {}), (("b", 1), {}), (("a", 2), {})])
+    index.enqueue_many([(call, {}) for call in calls])
 
     requests = [[item["task"] for item in seen.json.get("items", [{"task": seen.json}])] for seen in api.seen]
     sent = [[task["payload"]["args"] for task in tasks] for tasks in requests]
-    assert sent == [[["a", 1], ["b", 1]], [["a", 1]], [["a", 2]]]
+    assert sent == [calls, *([call] for call in repeated)]
 
 
 @pytest.mark.parametrize("key", [42, None])

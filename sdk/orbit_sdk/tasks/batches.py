@@ -87,22 +87,16 @@ def _payload_size(payload: Any) -> int:
 
 
 def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[BatchItem]]:
-    """Split the items into requests, none of which has an idempotency key or a debounce key twice.
+    """Split the items into requests, none of which has an idempotency key twice, because Orbit would refuse it.
 
-    Orbit refuses a request that repeats an idempotency key. If two items shared a debounce key and the first had to be
-    sent again, it would arrive last and replace the second.
+    Items may share a debounce key or a sequence. Orbit takes them in order, and none passes one that a limit refuses.
     """
     batch: dict[str, BatchItem] = {}
-    debounce_keys: set[object] = set()
     bytes_left = BATCH_BODY_BYTES_MAX
     for item, size in zip(items, sizes, strict=True):
-        debounce = item.task.debounce
-        repeats_key = item.key in batch or (debounce is not None and debounce.key in debounce_keys)
-        if len(batch) == BATCH_ITEMS_MAX or size + _ITEM_BYTES > bytes_left or repeats_key:
+        if len(batch) == BATCH_ITEMS_MAX or size + _ITEM_BYTES > bytes_left or item.key in batch:
             yield list(batch.values())
-            batch, debounce_keys, bytes_left = {}, set(), BATCH_BODY_BYTES_MAX
-        if debounce is not None:
-            debounce_keys.add(debounce.key)
+            batch, bytes_left = {}, BATCH_BODY_BYTES_MAX
         batch[item.key] = item
         bytes_left -= size + _ITEM_BYTES
     if batch:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tasks_app.domain.tasks.submission import batches
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
@@ -62,3 +63,22 @@ def test_both_fields_are_part_of_a_requests_content(tenant, caller):
 def test_an_invalid_field_is_named(tenant, caller, fields, name):
     (result,) = batch(caller, tenant, a=fields)
     assert [detail["field"] for detail in result["error"]["details"]] == [f"items[0].task.{name}"]
+
+
+def test_a_temporary_refusal_holds_back_the_later_items_of_its_debounce_group(tenant, caller, monkeypatch):
+    queue_id = tenant.queue(max_unfinished=1)
+    blocker = f.submit(tenant, queue_id=queue_id)
+    accept_some = batches.accept_some
+
+    def accept_one_and_make_room(principal, submissions):
+        outcomes = accept_some(principal, submissions[:1])
+        f.cancel(tenant, blocker)
+        return outcomes
+
+    monkeypatch.setattr(batches, "accept_some", accept_one_and_make_room)
+    same, other = ({"queue_id": queue_id, "debounce": {"key": key, "wait_ms": 60_000}} for key in "ab")
+
+    results = batch(caller, tenant, older=same, newer=same, other=other)
+
+    assert codes(results) == ["QUEUE_FULL", "QUEUE_FULL", None]
+    assert results[1]["error"]["details"][0]["field"] == "debounce"

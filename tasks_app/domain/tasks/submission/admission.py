@@ -106,7 +106,9 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         submission = candidate.submission
         if submission.key in new_by_key or submission.key in snapshot.unique_keys.joined:
             break
-        if sequence_places.follows_refusal(submission, refused_with_unused_key):
+        # A debounce group has one queue, so within a transaction the quota that refused one call refuses the next too.
+        is_in_sequence = submission.request.sequence_key is not None
+        if is_in_sequence and sequence_places.follows_refusal(submission, refused_with_unused_key):
             break
         try:
             accepted = _decide(tx, snapshot, candidate)

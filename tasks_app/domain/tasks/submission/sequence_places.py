@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
@@ -17,6 +18,14 @@ from tasks_app.states import TaskState
 from tasks_app.wire.strict_json import child_path
 
 _NO_HEAD = ""  # the `head_id` of a sequence without tasks
+
+
+class _OrderedGroup(NamedTuple):
+    """Submissions whose order of acceptance matters. `field` and `noun` name the group in an error."""
+
+    field: str
+    noun: str
+    identity: tuple[str, ...]
 
 
 def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Query]:
@@ -78,28 +87,38 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
     """Whether accepting the submission could put it before a refused one that its sender will repeat."""
-    key = submission.request.sequence_key
+    group = _ordered_group(submission)
     # A submission with an earlier refusal will be refused too, unless it is a duplicate, so it cannot pass anything.
-    if key is None or submission.earlier_refusal is not None:
+    if group is None or submission.earlier_refusal is not None:
         return False
-    return any(earlier.request.sequence_key == key for earlier in refused)
+    return any(_ordered_group(earlier) == group for earlier in refused)
 
 
 def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
     """Returns the items of a batch that have no result yet.
 
-    If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence must
-    not pass it, so they get the same kind of error in `earlier_refusal`.
+    If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence or
+    debounce group must not pass it, so they get the same kind of error in `earlier_refusal`.
     """
-    reason = "an earlier item of its sequence was refused"
-    refusals: dict[str | None, OrbitError] = {}
+    refusals: dict[_OrderedGroup | None, OrbitError] = {}
     for submission, error in zip(batch, errors, strict=False):
-        key = submission.request.sequence_key
-        if key is not None and isinstance(error, Exhausted):
-            refusals[key] = type(error).about("sequence_key", reason, f"{reason}: {error.default_message}")
+        group = _ordered_group(submission)
+        if group is not None and isinstance(error, Exhausted):
+            reason = f"an earlier item of its {group.noun} was refused"
+            refusals[group] = type(error).about(group.field, reason, f"{reason}: {error.default_message}")
 
     remaining = []
     for submission in batch[len(errors) :]:
-        refusal = refusals.get(submission.request.sequence_key)
+        refusal = refusals.get(_ordered_group(submission))
         remaining.append(submission if refusal is None else replace(submission, earlier_refusal=refusal))
     return remaining
+
+
+def _ordered_group(submission: Submission) -> _OrderedGroup | None:
+    request = submission.request
+    if request.sequence_key is not None:
+        return _OrderedGroup("sequence_key", "sequence", (request.sequence_key,))
+    # A debounced call from an outbox has a position, which decides whatever the order of arrival.
+    if request.debounce is not None and submission.position is None:
+        return _OrderedGroup("debounce", "debounce group", (request.queue_id, request.handler, request.debounce.key))
+    return None

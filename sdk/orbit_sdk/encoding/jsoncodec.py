@@ -170,7 +170,7 @@ def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
 
 def encode_text(value: Any, *, level: int = 1) -> str:
     """Like `encode`, as a string that is sure to be valid UTF-8. `level` is the value's depth, where 1 is the root."""
-    text = _ENCODER.encode(value) if _is_plain(value, level) else _write(value, level)
+    text = _ENCODER.encode(value) if is_plain(value, level) else _write(value, level)
     if not text.isascii():
         _check_utf8(text)
     return text
@@ -187,7 +187,7 @@ def _sorted(value: Any) -> Any:
     return [_sorted(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-def _is_plain(value: Any, level: int) -> bool:
+def is_plain(value: Any, level: int = 1) -> bool:
     """Whether `value` is valid and the C encoder writes it exactly."""
     kind = type(value)
     if kind is str or kind is bool or value is None:
@@ -198,12 +198,12 @@ def _is_plain(value: Any, level: int) -> bool:
         return math.isfinite(value)
     if kind is dict and level <= DEPTH_MAX:
         for key, item in value.items():
-            if type(key) is not str or not _is_plain(item, level + 1):
+            if type(key) is not str or not is_plain(item, level + 1):
                 return False
         return True
     if (kind is list or kind is tuple) and level <= DEPTH_MAX:
         for item in value:
-            if not _is_plain(item, level + 1):
+            if not is_plain(item, level + 1):
                 return False
         return True
     return False

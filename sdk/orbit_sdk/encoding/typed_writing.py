@@ -8,7 +8,7 @@ from enum import Enum
 from types import NoneType
 from typing import Any
 
-from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, InvalidJson, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, InvalidJson, decode, encode_text, is_plain
 from orbit_sdk.encoding.text_forms import TEXT_TYPES, text_form
 from orbit_sdk.encoding.typed_json import TypeMismatch
 from orbit_sdk.encoding.typed_marks import unwrapped, wrapped
@@ -26,7 +26,7 @@ def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
     Lazy translations become strings without wrapping, because they are not converted back. With `decimals_are_json`,
     Decimals become text only if something else in the value needs conversion.
     """
-    if type(value) in _SCALARS:
+    if type(value) in _SCALARS or is_plain(value):
         return value
     non_json_parts = list(_other_than_json(value))
     if any(_needs_mark(part, decimals_are_json) for part in non_json_parts):

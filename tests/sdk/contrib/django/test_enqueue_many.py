@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -14,10 +15,12 @@ from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from orbit_sdk import App, Config, InvalidRequest, OrbitError, QueueFull
+from orbit_sdk import App, Config, Debounce, InvalidRequest, OrbitError, QueueFull
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.results import building
+from orbit_sdk.encoding import typed_writing
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.backend import fresh_tasks, settings_of
 from tests.support.sdk.backend import orbit as orbit
@@ -143,3 +146,31 @@ def test_a_direct_submission_waits_for_room_and_then_names_the_call(
     assert [handle.get(0) for handle in handles] == list(range(50))
     with pytest.raises(QueueFull, match=r"calls\[20\]"):
         impatient.task(name="echo")(lambda a: a).enqueue_many(calls)
+
+
+def test_direct_calls_with_one_debounce_key_share_requests_and_the_last_one_runs(
+    orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = App().task(name="echo", debounce=Debounce("same", wait=60))(lambda a: a)
+    submit_tasks = Mock(wraps=orbit.submit_tasks)
+    monkeypatch.setattr(orbit, "submit_tasks", submit_tasks)
+
+    handles = task.enqueue_many([((number,), {}) for number in range(70)])
+
+    assert 0 < submit_tasks.call_count <= 3
+    successors = [orbit.get_task(handle.id).superseded_by for handle in handles]
+    assert successors == [*(handle.id for handle in handles[1:]), None]
+
+
+def test_a_large_json_argument_is_not_searched_for_types_and_its_entry_is_decoded_once(
+    orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    search, decode = Mock(wraps=typed_writing._other_than_json), Mock(wraps=building.decode)
+    monkeypatch.setattr(typed_writing, "_other_than_json", search)
+    monkeypatch.setattr(building, "decode", decode)
+    add, rows = fresh_tasks().add, [{"a": number} for number in range(1000)]
+
+    assert add.get_result(add.enqueue(rows).id).args == [rows]
+
+    assert search.call_count == 0
+    assert decode.call_count <= 1

@@ -155,7 +155,7 @@ def _read_enqueue_values(
     try:
         entry = None if reference is None else find_entry(reference)
         if entry is not None:
-            return defaults | _enqueue_values_of_entry(entry)
+            return defaults | _enqueue_values_of_entry(entry, decode(entry.request))
     except DatabaseError as error:  # The task may have broken its connection, so ask Orbit instead.
         _log.warning(_INCOMPLETE, reference, error)
     try:
@@ -208,7 +208,7 @@ def result_of_entry(
     request = decode(entry.request)
     payload = _HIDDEN_PAYLOAD if request.get("sensitive") else request["payload"]
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
-    _apply_enqueue_values(result, _enqueue_values_of_entry(entry))
+    _apply_enqueue_values(result, _enqueue_values_of_entry(entry, request))
     result.metadata.update(orbit_state=str(entry.state))
     set_tags(result, request.get("tags"))
     if not entry.task_id:  # Orbit has not accepted the entry, so only the entry can show an outcome.
@@ -359,8 +359,7 @@ def _stored_result(alias: str, result_id: str, handler: str, version: str, paylo
     return result_of_call(task, result_id, call, alias)
 
 
-def _enqueue_values_of_entry(entry: OutboxEntry) -> dict[str, Any]:
-    request = decode(entry.request)
+def _enqueue_values_of_entry(entry: OutboxEntry, request: Mapping[str, Any]) -> dict[str, Any]:
     run_after = request.get("available_at")
     return {
         "enqueued_at": entry.created_at,

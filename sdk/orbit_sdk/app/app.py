@@ -148,7 +148,6 @@ class App(AppClient):
         return decorator if function is None else decorator(function)
 
     def _check_names_are_free(self, task: AppTask[Any, Any]) -> None:
-        """Raise ConfigError if a registered task of the same version has the task's name or one of its aliases."""
         names_in_use = {name for other in self.tasks.values() if other.version == task.version for name in other.names}
         for name in task.names:
             if name in names_in_use:
@@ -166,9 +165,8 @@ class App(AppClient):
             handle, name, version, tags = sending.find(self, result_id)
             tasks_by_version = {task.version: task for task in self.tasks.values() if name in task.names}
             if version in tasks_by_version:
-                # This makes `get` convert the result to the types in the task's return annotation.
                 handle._restore = tasks_by_version[version]._restored_result
-            is_flow = name == FLOW_HANDLER  # a chain, group or chord
+            is_flow = name == FLOW_HANDLER
             # If the App has only another version of the task, the handle is still returned, but converts no result.
             if (tasks_by_version or is_flow) and sending.tenants().current_scope().can_see(tags):
                 return handle
@@ -191,7 +189,6 @@ class App(AppClient):
         return [self._ensure_queue(name) for name in self.queue_names]
 
     def _ensure_queue(self, name: str) -> Queue:
-        """Create the queue. If it exists and is in the configuration, apply the configured settings to it."""
         client, queue_config = self.client, self.config.queues.get(name, QueueConfig())
         weight, priority = queue_config.weight, queue_config.default_priority
         try:
@@ -199,7 +196,7 @@ class App(AppClient):
             return client.create_queue(name, weight=None if weight == 1 else weight, default_priority=priority)
         except AlreadyExists as exists:
             queue = client.get_queue(str(exists.detail("queue_id")))
-        client.credentials = client.credentials.with_queues({name: queue.queue_id})  # Caches the queue's ID.
+        client.credentials = client.credentials.with_queues({name: queue.queue_id})
         if name not in self.config.queues or (queue.weight, queue.default_priority) == (weight, priority):
             return queue
         return client.update_queue(queue.queue_id, queue.revision, weight=weight, default_priority=priority)
@@ -237,7 +234,7 @@ class App(AppClient):
         )
         self.register(worker.handlers)
         # In the background, the worker declares the App's schedules to Orbit, and submits its follow-up tasks.
-        source = app_source(self, self._module_name)  # the name under which the App owns its schedules
+        source = app_source(self, self._module_name)
         schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
         worker.background.append(schedules.run)
         if any(names_with(self, option) for option in OPTIONS):

@@ -23,7 +23,7 @@ class AppClient:
     def __init__(self, config: Config, client: OrbitClient | None) -> None:
         self.config = config
         self._client = client
-        self._has_given_client = client is not None  # whether `_client` came from the caller
+        self._has_given_client = client is not None
         self._uses_project = False  # whether `_client` has the credentials of a Django project
         self._locks: dict[int, threading.Lock] = {}  # by process ID
 
@@ -35,7 +35,6 @@ class AppClient:
     @property
     def credentials(self) -> Credentials:
         """The credentials from the configuration or, by default, the environment. Raises ConfigError."""
-        # `in_memory.orbit` is the client of the test helper `orbit_in_memory`, and otherwise None.
         return (in_memory.orbit or self._own_client()).credentials
 
     @property
@@ -48,7 +47,6 @@ class AppClient:
         return self._own_client()
 
     def _project_client(self) -> OrbitClient | None:
-        """Return the client of the Django project whose outbox the App uses, if there is one."""
         outbox = project_part("outbox") if self.config.outbox else None
         client: OrbitClient | None = None if outbox is None else outbox.project_client()
         return client

@@ -62,7 +62,6 @@ class Signature:
     immutable: bool = False
 
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
-        """Return this call as JSON, for the payload of its flow. With `inherits_key`, it names no fairness key."""
         task = self.task
         # This submission is never sent. It only turns the options, some of which are functions, into values.
         base, scope = SubmitTask(task.queue, task.name, None), sending.tenants().current_scope()
@@ -74,10 +73,9 @@ class Signature:
             # With the outbox, this is the queue's name, and the flow's worker looks up the ID. A lookup here could need
             # a request to Orbit, which the outbox is meant to avoid. Without the outbox, it is the ID.
             "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
-            # `stored` converts a value that JSON cannot express, and `marked` makes Decimals arrive as Decimals.
             "args": marked([stored(value, "args") for value in self.args]),
             "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),
-            "immutable": self.immutable or None,  # Members that are None are left out.
+            "immutable": self.immutable or None,
             "priority": priority_of(task),
             **{name: members.get(name) for name in MEMBER_BY_OPTION.values()},
         }
@@ -120,7 +118,7 @@ class Signature:
 class Flow:
     """A workflow created by `chain`, `group` or `chord`."""
 
-    kind: str  # "chain", "group" or "chord"
+    kind: str
     parts: Sequence[Signature | Flow]
     then: Signature | Flow | None = None  # in a chord, what receives the results of `parts`
 
@@ -156,7 +154,6 @@ class Flow:
                 member._check_length(has_deadline=has_deadline)
 
     def _restored_result(self, result: Any) -> Any:
-        """Convert the flow's result to the types in the return annotations of the tasks that produced it."""
         if self.kind == "group":
             return [member._restored_result(item) for member, item in zip(self.parts, result, strict=True)]
         # The result of a chain or a chord is that of the part that runs last.
@@ -241,7 +238,7 @@ class Flow:
         # If the flow is sensitive, its arguments are masked in the reports about an exception from this block.
         with masking_errors(flow_json, when=base.sensitive):
             handle = send(first.app, call, definition)
-        handle._restore = self._restored_result  # `handle.get()` converts the result with this.
+        handle._restore = self._restored_result
         return handle
 
     async def adelay(self, *, priority: int | None = None) -> TaskHandle[Any]:
@@ -282,7 +279,6 @@ class Flow:
 
 
 def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the payload of the flow's task, in a shorter encoding if necessary. Raises FlowTooLarge."""
     payload = shortened({"flow": flow})
     if is_larger(payload, PAYLOAD_BYTES_MAX):
         rule = f"the arguments of all parts of a flow must be at most {PAYLOAD_BYTES_MAX} bytes together"

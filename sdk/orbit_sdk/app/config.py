@@ -37,7 +37,6 @@ class QueueConfig:
     priority: int | None = None
 
     def __post_init__(self) -> None:
-        """Synchronize `default_priority` and its alias `priority`. Raises ConfigError if they differ."""
         priority = self.priority if self.default_priority is None else self.default_priority
         if self.priority is not None and self.priority != priority:
             raise ConfigError("QueueConfig.priority is an alias of default_priority: set only one of them")

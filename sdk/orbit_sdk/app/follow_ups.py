@@ -64,7 +64,6 @@ class AppFollowUps:
 
 
 def names_with(app: App, option: str) -> set[str]:
-    """Return the names and aliases of the App's tasks that have the option."""
     return {name for task in app.tasks.values() if getattr(task.options, option) is not None for name in task.names}
 
 

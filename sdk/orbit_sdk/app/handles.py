@@ -125,8 +125,6 @@ class TaskHandle[R](Controls):
         if task.state is TaskState.SUCCEEDED:
             # A large flow (chain, group or chord) stores a short result, which is completed from its child tasks.
             result = full_result(task.result, lambda: self._client) if task.handler == FLOW_HANDLER else task.result
-            # A value that JSON cannot express, such as a UUID, is stored as text inside a marker. `_restore` converts
-            # it to its annotated type. Without `_restore`, `unwrapped` only removes the marker, and leaves the text.
             return cast(R, (self._restore or unwrapped)(result))
         if task.state is TaskState.CANCELED and task.superseded_by is not None:
             raise TaskSuperseded(task)
@@ -155,7 +153,6 @@ class TaskHandle[R](Controls):
         return TaskReader(self._client)
 
     def _control(self) -> Control:
-        """Return the object through which the methods of `Controls` reach the task."""
         return DirectControl(self._client, self.task_id, None if self._key is None else reference_of(self._key))
 
 
@@ -176,8 +173,6 @@ class FoundHandle(TaskHandle[Any]):
 
 
 class Found(NamedTuple):
-    """A task that was looked up by its ID, with its name, version and tags."""
-
     handle: TaskHandle[Any]
     name: str
     version: str

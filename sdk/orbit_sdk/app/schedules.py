@@ -54,7 +54,6 @@ def declared_tasks(app: App) -> list[DeclaredTask]:
 
 
 def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
-    """Build the submission for the arguments and the tenant of a plan's stored task."""
     tags = stored.get("tags", ())
     return task._request(task._builder(sending.tenants().scope_of_child(tags)), *task._arguments_in(stored["payload"]))
 

@@ -48,7 +48,6 @@ def tenants() -> Tenants:
 
 
 def send(app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
-    """Submit the call, directly or through the outbox, and return its handle."""
     if app.config.outbox:
         check_before_sending(app, call.template)
         return _outbox().write(app, call, definition)
@@ -56,7 +55,6 @@ def send(app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[A
 
 
 def send_many(app: AppClient, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
-    """Like `send` for each call, with few statements or requests."""
     if app.config.outbox:
         # Checking the first is enough. The others differ only in their arguments and keys, which are checked already.
         for call in calls[:1]:
@@ -67,7 +65,6 @@ def send_many(app: AppClient, calls: Sequence[Outgoing], definition: Definition)
 
 
 def send_schedule_change(app: AppClient, name: str, change: ScheduleChange) -> None:
-    """Set or delete the schedule `name`, directly or through the outbox."""
     if app.config.outbox:
         _outbox().write_schedule_change(name, change)
     else:

@@ -93,11 +93,9 @@ class AppTask[**P, R](Schedulable):
         if takes_context and not (parameters and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD):
             raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
-        # The declared signature, without the context.
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         # What a caller must pass. This differs from the signature if a decorator or middleware supplies arguments.
         self._parameters = parameters_of(function, takes_context=self._takes_context)
-        # Converts arguments and results to JSON and back, according to the annotations.
         self._types = CallTypes(function, takes_context=self._takes_context, decimals_are_json=True)
         if app.config.middleware:
             self._parameters = self._parameters.behind_middleware()
@@ -105,7 +103,6 @@ class AppTask[**P, R](Schedulable):
             # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
         try:
-            # `other_names` are the other valid keywords, for the error message about an unknown option.
             self.options = TaskOptions.of(
                 options, other_names=("queue", "priority", "version", "name", "takes_context")
             )
@@ -177,7 +174,6 @@ class AppTask[**P, R](Schedulable):
         Raises TypeError if the function does not accept the arguments, ConfigError if an option is wrong,
         ApiError if Orbit rejects the task, and ConnectionLost if Orbit does not respond.
         """
-        # For a sensitive task, the arguments are masked in the reports about an exception from this block.
         with masking_errors([args, kwargs], when=bool(options.get("sensitive") or self.options.sensitive)):
             given_key = options.get("key")
             if given_key is not None and not callable(given_key):
@@ -188,7 +184,7 @@ class AppTask[**P, R](Schedulable):
             chosen = {"priority": priority, "queue": queue, **options}
             overridden = [*(name for name, value in chosen.items() if value is not None), *cleared_by(options)]
             handle = send(self.app, call, Definition(self.options.aliases or (), overridden, _legacy_forms))
-        handle._restore = self._restored_result  # `handle.get()` converts the result with this.
+        handle._restore = self._restored_result
         return handle
 
     async def aapply_async(
@@ -268,7 +264,6 @@ class AppTask[**P, R](Schedulable):
         queue: str | None = None,
         **given: Unpack[CallOptions],
     ) -> CallBuilder:
-        """Return the builder of calls with these options, by default for the active tenant."""
         queue = queue or self.queue
         if self.app.config.checked_priority(priority, "priority") is None:
             priority = self._default_priority(queue)
@@ -280,11 +275,9 @@ class AppTask[**P, R](Schedulable):
         return CallBuilder(base, options, self._parameters, scope or sending.tenants().current_scope())
 
     def _within_tenant(self, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
-        """Return the submission of this task as a child, with the keys and tags of its parent's tenant."""
         return sending.tenants().scope_of_child(parent_tags).submission(child)
 
     def _default_priority(self, queue: str) -> int | None:
-        """The priority of a call that sets none: the task's, or else the queue's, or else the App's."""
         return self.app.config.resolve_priority(call=None, task=self.priority, queue=queue)
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:

@@ -1,8 +1,4 @@
-"""Verifies that a response (an object, an acceptance or a page of a list) matches its request.
-
-A `Call` pairs a request with a *verifier*: a function that takes the parsed response (an `Answer`) and returns the
-result, or raises UnverifiableResponse. The clients' methods build their calls and verifiers with this module.
-"""
+"""Verifies that a response (an object, an acceptance or a page of a list) matches its request."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -39,7 +35,6 @@ def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
 
 
 def _checked[T](model: T, what: str, requested: dict[str, Any]) -> T:
-    """Return `model` if its attributes have the requested values. `what` names it in the error."""
     for name, value in requested.items():
         if getattr(model, name) != value:
             reason = f"the {name} of the {what} is {getattr(model, name)}, but {value} was requested"
@@ -48,7 +43,6 @@ def _checked[T](model: T, what: str, requested: dict[str, Any]) -> T:
 
 
 def any_object(answer: Answer) -> None:
-    """Accept any response whose data is an object. This is the verifier of calls that have no result."""
     answer.member("", Any)  # This checks only that the data is an object, because `Any` accepts a missing member.
 
 
@@ -82,8 +76,6 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
 
 @dataclass(frozen=True)
 class Page[T]:
-    """Some items of a list, and the call for the next page if there is one."""
-
     items: tuple[T, ...]
     next_call: Call[Page[T]] | None
 
@@ -91,7 +83,6 @@ class Page[T]:
 def page[T](
     path: str, kind: type[T], size: int | None, cursor: str | None = None, query: Query = (), **requested: Any
 ) -> Call[Page[T]]:
-    """Return the call for one page, whose items must match `requested`. Raises InvalidRequest for a bad `size`."""
     if size is not None and not PAGE_LIMIT_MIN <= size <= PAGE_LIMIT_MAX:
         raise InvalidRequest("page_size", f"must be {PAGE_LIMIT_MIN} to {PAGE_LIMIT_MAX}")
 
@@ -107,8 +98,6 @@ def page[T](
 
 
 def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[EventPage]:
-    """Return the call for one page of the event feed. With `wait_ms`, it is a long poll."""
-
     def verify(answer: Answer) -> EventPage:
         items, read_at = answer.member("items", tuple[Event, ...]), answer.member("read_at", datetime | None)
         return EventPage(items, answer.member("next_cursor", str), read_at)

@@ -18,16 +18,15 @@ async def poll_task[T](task_id: str, check: Callable[[], Awaitable[T]], seconds:
     that limit, or for `OUTAGE_SECONDS_MAX` if there is none.
     """
     deadline = math.inf if seconds is None else time.monotonic() + seconds
-    # The retry delays since the server stopped answering, or None while it answers.
     outage: RetryBackoff | None = None
     pauses = poll_pauses(longest=1.0)
     while True:
         try:
             return await _check_in_time(task_id, check, None if seconds is None else deadline - time.monotonic())
-        except WaitTimeout as error:  # The server has answered, and the task has not ended yet.
+        except WaitTimeout as error:
             if seconds is not None and time.monotonic() >= deadline:
                 raise whole_wait_timeout(error, seconds) from None
-            slot_waits.warn_if_in_task(seconds)  # A task that waits here keeps its worker slot.
+            slot_waits.warn_if_in_task(seconds)
             outage = None
             pause = next(pauses)
         except OrbitError as error:
@@ -37,7 +36,6 @@ async def poll_task[T](task_id: str, check: Callable[[], Awaitable[T]], seconds:
 
 
 async def _check_in_time[T](task_id: str, check: Callable[[], Awaitable[T]], seconds_left: float | None) -> T:
-    """Run one check. Raises ConnectionLost if it outlasts both `seconds_left` and `OVERRUN_SECONDS_MAX`."""
     limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
     try:
         async with limit:

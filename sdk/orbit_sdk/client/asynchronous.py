@@ -2,9 +2,6 @@
 
 Each method of `OrbitClient` returns the result of `self.call`, `self._drive` or an iterator such as `self._items`
 untouched. This class defines those as async, so the same method returns a coroutine or an async iterator here.
-
-A `Call` is a request with the function that verifies its response. A `Script` is a generator that yields calls to send
-and seconds to sleep, and `_drive` runs it.
 """
 
 import asyncio
@@ -35,8 +32,6 @@ type Method[**P, T] = Callable[Concatenate[Any, P], T]
 
 
 def _awaitable[**P, T](method: Method[P, T]) -> Method[P, Coroutine[Any, Any, T]]:
-    """Wrap a method of the blocking client as a coroutine function with the same signature."""
-
     @wraps(method)
     async def coroutine(*args, **kwargs):  # type: ignore[no-untyped-def]  # for Jedi too
         return await method(*args, **kwargs)  # type: ignore[misc]  # it returns the coroutine of `call` or `_drive`
@@ -45,8 +40,6 @@ def _awaitable[**P, T](method: Method[P, T]) -> Method[P, Coroutine[Any, Any, T]
 
 
 def _iterable[**P, T](method: Method[P, Iterator[T]]) -> Method[P, AsyncIterator[T]]:
-    """Wrap a method of the blocking client that returns an iterator, so that it returns an async iterator."""
-
     @wraps(method)
     def iterator(*args, **kwargs):  # type: ignore[no-untyped-def]  # for Jedi too
         items: Any = method(*args, **kwargs)  # an async generator, or a coroutine that first looks up a queue
@@ -97,12 +90,11 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
                 return value
 
     async def _send_with_current_token(self, call: Call[T]) -> T:
-        """Send the call. If the token was rotated, send it again with the new one."""
         outgoing = self._rotation.begin(call.request)
         try:
             return await self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            retry = self._with_new_token(outgoing)  # None unless the credentials file now has another token
+            retry = self._with_new_token(outgoing)
             if retry is None:
                 raise
         return await self._send(call, retry)
@@ -115,7 +107,6 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         return await adrive(script, lambda step: self.call(step) if isinstance(step, Call) else asyncio.sleep(step))
 
     async def _drive_then(self, script: Script[None], method: Callable[[], Any]) -> Any:
-        """Run a script, then call `method`, which returns a coroutine or an async iterator."""
         await self._drive(script)
         result = method()
         return await result if inspect.iscoroutine(result) else result
@@ -128,7 +119,6 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             call = page.next_call
 
     async def _items_through_outages(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
-        """Yield the items of all pages, and retry each page while the server does not answer."""
         was_closed = self._close_detector()
         while call is not None:
             page = await self._drive(until_answered(call, was_closed))
@@ -139,7 +129,6 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     def _from_now(
         self, items_after: Callable[[str], AsyncIterator[T]], *, with_operations: bool = False
     ) -> AsyncIterator[T]:
-        """Return the items of the feed from this moment on (see `feed_starts.py`)."""
         called_at = time.monotonic()
 
         async def items() -> AsyncIterator[T]:
@@ -150,7 +139,6 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         return items()
 
     async def _pushed_items(self, subscription: Subscription) -> AsyncIterator[Pushed]:
-        """Yield what the server pushes for a subscription, and reconnect when the connection ends."""
         while True:
             try:
                 # Unlike the WebSocket handshake, this request finds a running server and picks up a rotated token.

@@ -17,9 +17,6 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 
 
 class BaseClient[TransportT]:
-    """The credentials, transport and token of a client. Its subclasses add blocking or async I/O."""
-
-    # Each subclass sets this to its transport class.
     _http_transport: Callable[[Credentials], TransportT]
 
     def __init__(
@@ -75,13 +72,11 @@ class BaseClient[TransportT]:
         return cls.from_credentials(Credentials.from_env(), timeout=timeout, decimals=decimals)
 
     def _default_transport(self) -> TransportT:
-        # `DiscoveredCredentials` are for a Django project's own servers, whose addresses are looked up on demand.
         if isinstance(self.credentials, DiscoveredCredentials):
             return self._transport_to(self.credentials.nodes)
         return self._http_transport(self.credentials)
 
     def _transport_to(self, nodes: Nodes) -> TransportT:
-        """Return a transport that chooses one of these servers for each request."""
         raise NotImplementedError
 
     def _socket_credentials(self) -> Credentials:
@@ -94,7 +89,6 @@ class BaseClient[TransportT]:
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"
 
     def _close_detector(self) -> Callable[[], bool]:
-        """Return a function that tells whether the client has been closed since this call."""
         before = self._times_closed
         return lambda: self._times_closed > before
 

@@ -1,8 +1,4 @@
-"""The blocking client's I/O: it sends requests, polls and follows pages.
-
-A `Call` is a request with the function that verifies its response. A `Script` is a generator that yields calls to send
-and seconds to sleep. `AsyncOrbitClient` has an async twin of each method here.
-"""
+"""The blocking client's I/O. `AsyncOrbitClient` has an async twin of each method here."""
 
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -61,12 +57,11 @@ class BlockingBase(BaseClient[Transport]):
                 return value
 
     def _send_with_current_token(self, call: Call[T]) -> T:
-        """Send the call. If the token was rotated, send it again with the new one."""
-        outgoing = self._rotation.begin(call.request)  # the request with the current token
+        outgoing = self._rotation.begin(call.request)
         try:
             return self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            retry = self._with_new_token(outgoing)  # None unless the credentials file now has another token
+            retry = self._with_new_token(outgoing)
             if retry is None:
                 raise
         return self._send(call, retry)
@@ -76,23 +71,19 @@ class BlockingBase(BaseClient[Transport]):
         return call.read(response, self._numbers)
 
     def _drive(self, script: Script[T]) -> T:
-        """Run a script (see `repeating.py`): send each call that it yields, and sleep for each pause."""
         return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
     def _drive_then(self, script: Script[None], method: Callable[[], T]) -> T:
-        """Run a script, then call `method` and return its result."""
         self._drive(script)
         return method()
 
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
-        """Yield the items of a list, fetching each page when it is needed."""
         while call is not None:
             page = self.call(call)
             yield from page.items
             call = page.next_call
 
     def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
-        """Like `_items`, but retry each page while the server does not answer."""
         was_closed = self._close_detector()
         while call is not None:
             page = self._drive(until_answered(call, was_closed))
@@ -100,13 +91,11 @@ class BlockingBase(BaseClient[Transport]):
             call = page.next_call
 
     def _from_now(self, items_after: Callable[[str], Iterator[T]], *, with_operations: bool = False) -> Iterator[T]:
-        """Return the items of the feed from this moment on (see `feed_starts.py`)."""
         page = self._drive(feed_starts.read_now(self._close_detector()))
         # A cursor does not skip the status changes that nobody has read, but a time does.
         return items_after(feed_starts.time_before(page, 0) if with_operations else page.next_cursor)
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
-        """Yield what the server pushes for a subscription, and reconnect when the connection ends."""
         while True:
             try:
                 # Unlike the WebSocket handshake, this request finds a running server and picks up a rotated token.

@@ -1,7 +1,4 @@
-"""Cancels the tasks that match a filter, with as many requests as that takes.
-
-The client runs the generator: it sends each yielded call, and passes back what `_read_page` returns.
-"""
+"""Cancels the tasks that match a filter, with as many requests as that takes."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +11,6 @@ from orbit_sdk.models.cancellations import CancelResult
 
 
 def cancel_all_pages(document: Mapping[str, Any]) -> Script[CancelResult]:
-    """Repeat the request with each next cursor until there is none, and add up the results."""
     pages: list[CancelResult] = []
     cursor = None
     while not pages or cursor is not None:

@@ -11,8 +11,6 @@ from orbit_sdk.credentials import Credentials
 
 
 class Nodes(Protocol):
-    """Finds the running servers, and creates transports that send to them."""
-
     def urls(self) -> list[str]:
         """The URLs of the running nodes, in the order to try. It can block, and raises ConnectionLost."""
 

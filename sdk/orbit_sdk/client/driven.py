@@ -22,8 +22,6 @@ async def adrive[S, T](work: Generator[S, Any, T], perform: Callable[[S], Awaita
 
 
 def drive[S, T](work: Generator[S, Any, T], perform: Callable[[S], Any]) -> T:
-    """Like `adrive`, with a blocking `perform`."""
-
     async def blocking(step: S) -> Any:
         return perform(step)
 

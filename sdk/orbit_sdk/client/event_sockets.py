@@ -44,7 +44,6 @@ def frames(credentials: Credentials, subscription: Subscription, seconds: float)
 async def async_frames(
     credentials: Credentials, subscription: Subscription, seconds: float
 ) -> AsyncGenerator[str | bytes]:
-    """The async form of `frames`."""
     with _translated_errors(credentials, subscription):
         with HiddenFrames():
             websocket = await async_connect(**_options(credentials, subscription, seconds))
@@ -60,7 +59,6 @@ async def async_frames(
 
 
 def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:
-    """Return the arguments of `connect`."""
     url = credentials.url
     return {
         "uri": url.replace("http", "ws", 1) + subscription.target(),
@@ -75,7 +73,6 @@ def _options(credentials: Credentials, subscription: Subscription, seconds: floa
 
 @contextmanager
 def _translated_errors(credentials: Credentials, subscription: Subscription) -> Iterator[None]:
-    """Turn the errors of sockets and of websockets into OrbitErrors."""
     try:
         with proxy_errors(credentials.url):
             yield

@@ -15,7 +15,6 @@ NOW = "now"
 
 
 def read_now(was_closed: Callable[[], bool]) -> Script[EventPage]:
-    """Ask where the feed ends, and for the server's time."""
     return until_answered(answers.events(NOW, limit=1, wait_ms=None), was_closed)
 
 

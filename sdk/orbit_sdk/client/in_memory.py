@@ -11,6 +11,5 @@ with_outbox_entries: WeakSet[OrbitClient] = WeakSet()
 
 
 def note_outbox_entry() -> None:
-    """Record that the current test has written to an outbox, so that its in-memory Orbit reads it."""
     if orbit is not None:
         with_outbox_entries.add(orbit)

@@ -25,8 +25,6 @@ _BULK_ACTIONS = "/v1/tasks:"  # the prefix of paths such as /v1/tasks:cancel
 
 
 class Pools[PoolT]:
-    """The connection pools of one client in one process."""
-
     def __init__(self, create: Callable[..., PoolT]) -> None:
         self.all = [
             create(limits=httpx2.Limits(max_connections=size, max_keepalive_connections=IDLE_CONNECTIONS_MAX))

@@ -31,7 +31,6 @@ def proxy_for(url: str) -> str | None:
 
 @contextmanager
 def proxy_errors(url: str) -> Iterator[None]:
-    """Raise ConfigError if websockets cannot use the proxy."""
     from websockets.exceptions import InvalidProxy  # A program that makes only HTTP requests need not load it.
 
     try:
@@ -42,6 +41,5 @@ def proxy_errors(url: str) -> Iterator[None]:
 
 
 def _is_exempt(host: str, port: int) -> bool:
-    """Whether `NO_PROXY` names the host, with or without its port."""
     bracketed = f"[{host}]" if ":" in host else host
     return bool(proxy_bypass(host) or proxy_bypass(f"{bracketed}:{port}"))

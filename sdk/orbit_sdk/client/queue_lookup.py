@@ -1,8 +1,7 @@
 """Lets the methods of both clients accept the name of a queue that the credentials do not list.
 
-The API takes queue IDs, and the credentials map names to IDs. For any other name, they raise UnknownQueue. The client
-then lists the queues, adds their names to its credentials, and tries again. The listing is a `Script`: a generator that
-yields the calls to send, so that either client can run it.
+The credentials map names to IDs, and raise UnknownQueue for any other name. The client then lists the queues, adds
+their names to its credentials, and tries again.
 """
 
 from collections.abc import Callable
@@ -65,6 +64,5 @@ def after_lookup[T](function: Callable[[], T]) -> T:
 
 
 def _once[T](call: Call[T]) -> Script[T]:
-    """Send the call without the retries of `until_known`."""
     value: T = yield call
     return value

@@ -1,8 +1,4 @@
-"""Reconciles a selection of tasks, with as many requests as that takes.
-
-To *reconcile* an UNKNOWN task is to record an operator's decision about its outcome. The client runs the generator: it
-sends each yielded call, and passes back what `_read_result` returns.
-"""
+"""Reconciles a selection of UNKNOWN tasks, with as many requests as that takes."""
 
 import re
 from collections.abc import Mapping, Sequence

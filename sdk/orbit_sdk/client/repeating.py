@@ -2,10 +2,6 @@
 
 An error has `outcome_unknown` if it leaves open whether the server has carried out the request, as when the connection
 breaks. Only such errors are retried.
-
-The loops are *scripts*, so that both the blocking and the async client can run them, with `_drive`. A script is a
-generator that does no I/O itself. It yields a `Call` and gets back its result or its exception, or it yields a number
-of seconds to sleep.
 """
 
 import math
@@ -24,7 +20,7 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
 
 T = TypeVar("T")
-Script = Generator[Call[Any] | float, Any, T]  # a float is a pause in seconds
+Script = Generator[Call[Any] | float, Any, T]
 
 FIRST_DELAY_SECONDS = 0.1
 LONGEST_DELAY_SECONDS = 5.0
@@ -56,8 +52,6 @@ def poll_pauses(longest: float) -> Iterator[float]:
 
 
 class RetryBackoff:
-    """Computes the retry delays of one request while its outcome is unknown, for at most `seconds`."""
-
     def __init__(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds
         self._failures = 0
@@ -79,7 +73,6 @@ class RetryBackoff:
 
 
 def until_known[T](call: Call[T], seconds: float) -> Script[T]:
-    """Repeat the call for up to `seconds` while its outcome is unknown, and return its result."""
     backoff = RetryBackoff(seconds)
     while True:
         try:
@@ -113,9 +106,9 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
 
     `poll` builds the call that waits for a newer revision of the task.
     """
-    slot_waits.warn_if_in_task(timeout)  # It warns because a task that waits here occupies a worker slot.
+    slot_waits.warn_if_in_task(timeout)
     deadline = math.inf if timeout is None else time.monotonic() + timeout
-    revision: str | None = None  # the latest that this wait has seen
+    revision: str | None = None
     backoff: RetryBackoff | None = None  # None while the server answers
     while True:
         requested_at = time.monotonic()
@@ -152,7 +145,6 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
 
 
 def wait_timeout(task_id: str, task: Task, seconds: float) -> WaitTimeout:
-    """Return the error for a wait of `seconds` that last saw `task`."""
     held_back_by = None if task.waiting is None else task.waiting.reason
     waits_for = None if task.waiting is None else awaited(task.waiting)
     return WaitTimeout(task_id, str(task.state), seconds, held_back_by=held_back_by, waits_for=waits_for)

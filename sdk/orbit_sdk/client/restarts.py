@@ -53,7 +53,7 @@ class RestartRetries:
         self._call = call
         self._url = url
         self._timeout = timeout
-        self.was_closed = was_closed  # tells whether the client has been closed since the call began
+        self.was_closed = was_closed
         self._began_at = time.monotonic()
         self._backoff: RetryBackoff | None = None
 
@@ -76,8 +76,7 @@ class RestartRetries:
         return self._backoff.delay_after(error)
 
     def _may_retry(self) -> bool:
-        """Whether this call may be repeated at all."""
-        if not _is_enabled.get():  # The caller is inside `without_retries`.
+        if not _is_enabled.get():
             return False
         caller_has_deadline = self._call.seconds_max != math.inf  # Retries here could overrun it.
         if caller_has_deadline or self.was_closed():
@@ -85,7 +84,6 @@ class RestartRetries:
         return _is_safe(self._call.request)
 
     def _record_failure(self) -> _Outage:
-        """Extend the server's current outage, or begin a new one, and return it."""
         now = time.monotonic()
         last_outage = _outages.get(self._url)
         if last_outage is None or now - last_outage.seen_at >= FORGET_SECONDS:
@@ -96,7 +94,6 @@ class RestartRetries:
         return outage
 
     def _seconds_for_retries(self, outage: _Outage) -> float:
-        """Return the seconds that are left for this call's retries."""
         if slot_waits.is_in_task():
             return min(self._timeout, TASK_RETRY_SECONDS) - self._seconds_spent()
         if outage.seen_at - outage.began_at >= LONG_OUTAGE_SECONDS:
@@ -119,14 +116,12 @@ def without_retries() -> Iterator[None]:
 
 
 def _is_safe(request: Request) -> bool:
-    """Whether sending the request twice has the same effect and result as sending it once."""
     if request.method in ("GET", "DELETE"):
         return True
     return request.path.endswith(_SAFE_ACTIONS) and not request.path.startswith(_BULK_ACTIONS)
 
 
 def _suggests_restart(error: OrbitError) -> bool:
-    """Whether the error is one that a restarting server, or the proxy in front of it, would cause."""
     if isinstance(error, Unavailable | UnverifiableResponse):
         return error.status in (502, 503, 504)
     if isinstance(error.__cause__, httpx2.ConnectError):

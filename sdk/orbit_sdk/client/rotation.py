@@ -14,8 +14,6 @@ TOKEN_REFUSALS = (Unauthenticated, RateLimited)
 
 @dataclass(frozen=True)
 class OutgoingRequest:
-    """A request with the token that it is sent with, and when it is sent."""
-
     request: Request
     token: str = field(repr=False)
     at: float  # by `time.monotonic()`

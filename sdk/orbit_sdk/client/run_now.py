@@ -1,7 +1,4 @@
-"""Makes the tasks that match a filter due, with as many requests as that takes.
-
-The client runs the generator: it sends each yielded call, and passes back what `_read_page` returns.
-"""
+"""Makes the tasks that match a filter due, with as many requests as that takes."""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -13,7 +10,6 @@ from orbit_sdk.models.run_now import RunNowResult
 
 
 def run_all_pages(document: Mapping[str, Any]) -> Script[RunNowResult]:
-    """Repeat the request with each next cursor until there is none, and add up the results."""
     pages: list[RunNowResult] = []
     cursor = None
     while not pages or cursor is not None:

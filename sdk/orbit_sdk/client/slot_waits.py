@@ -17,7 +17,6 @@ _first_waits: dict[str, object] = {}  # by task name, a unique marker of the wai
 
 
 def begin(task_name: str, warn: Callable[..., None]) -> None:
-    """Note that the current context is an attempt of this task."""
     _running.set((task_name, warn))
 
 

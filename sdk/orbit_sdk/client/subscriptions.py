@@ -27,14 +27,12 @@ class _Message(Model):
 
 @dataclass
 class Subscription:
-    """What a caller of `subscribe_events` asked for, the cursor that it has reached, and any current outage."""
-
     cursor: str | None
     operations: bool  # whether to receive the status changes of operation intents
-    queue_ids: Sequence[str]  # the queues whose depth to receive
-    numbers: Numbers  # how to decode fractional numbers
-    was_closed: Callable[[], bool]  # tells whether the client has been closed since the subscription began
-    events: bool = True  # whether to receive task events
+    queue_ids: Sequence[str]
+    numbers: Numbers
+    was_closed: Callable[[], bool]
+    events: bool = True
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
@@ -48,7 +46,6 @@ class Subscription:
         return answers.events(self.cursor if self.events else NOW, limit=1, wait_ms=None)
 
     def target(self) -> str:
-        """Return the path and query of the next connection."""
         events = None if self.events else False  # They are on by default, and `query_of` omits None.
         query = query_of(after=self.cursor, events=events, operations=self.operations, depth=self.queue_ids)
         return f"/v1/events/connect?{urlencode(query)}"

@@ -38,8 +38,6 @@ class Transport(Protocol):
 
 
 class AsyncTransport(Protocol):
-    """The async form of `Transport`."""
-
     async def send(self, request: Request, *, timeout: float) -> Response: ...  # noqa: ASYNC109
     async def close(self) -> None: ...
 
@@ -50,8 +48,6 @@ def host_header(url: str) -> dict[str, str]:
 
 
 class _Address:
-    """The base URL, the common headers and the proxy of one client's requests."""
-
     def __init__(self, credentials: Credentials) -> None:
         headers = {
             "Accept": "application/json",
@@ -72,7 +68,6 @@ class _Address:
         self._uses_tls = sample.url.scheme == "https"
 
     def pools(self, create: Callable[..., PoolT]) -> Pools[PoolT]:
-        """Create the connection pools. `create` is the blocking or the async transport class of httpx2."""
         # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
         context = httpx2.create_ssl_context() if self._uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         return Pools(partial(create, proxy=self._proxy, verify=context))
@@ -93,14 +88,12 @@ class _Address:
         )
 
     def response(self, response: httpx2.Response) -> Response:
-        """Convert a response of httpx2, whose body has been read, to the SDK's."""
         headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers.raw}
         return Response(
             status=response.status_code, headers=headers, body=response.content, server_url=self._server_url
         )
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:
-        """Return the error to raise for a request that got no response."""
         reason = str(error) or type(error).__name__
         return ConnectionLost(f"no response from {self._origin} to {request.method} {request.path}: {reason}")
 

@@ -23,7 +23,7 @@ class OrbitConfig(AppConfig):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         hide_secret_settings()  # It keeps the secrets in TASKS out of Django's error reports.
-        register_project(_main_credentials)  # The SDK then finds the project's credentials by default.
+        register_project(_main_credentials)
         # A project's tests may run its tasks on Django's own backends. Make those backends accept Orbit's options,
         # before any task is defined.
         patch_test_backends()

@@ -68,14 +68,12 @@ class SendsToOrbit(ABC):
 
 def orbit_backends() -> dict[str, SendsToOrbit]:
     """Return the project's OrbitBackends by alias, with the main one first."""
-    # "default" comes first, and the others keep their order.
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
     backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}
     return {alias: backend for alias, backend in backends.items() if isinstance(backend, SendsToOrbit)}
 
 
 def main_backend() -> SendsToOrbit | None:
-    """Return the backend of the main alias, or None if the project has no OrbitBackend."""
     backends = orbit_backends() if _is_tasks_setting(getattr(settings, "TASKS", None)) else {}
     return next(iter(backends.values()), None)
 
@@ -95,7 +93,6 @@ def destination_of(alias: str | None) -> str:
 
 
 def alias_in(destination: str) -> str:
-    """Return the alias that a destination names, or MAIN."""
     return destination.removesuffix(DEVELOPMENT)
 
 
@@ -123,7 +120,6 @@ def main_policy() -> Policy | None:
     """Return the main alias's policy: that in its credentials, or else its POLICY option. Makes no request."""
     main = next(iter(orbit_backends().values()), None)
     if main is None:
-        # `in_memory.orbit` is the client of a test's `orbit_in_memory()`.
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy
     with suppress(ConfigError):  # A web process does not need credentials.
         policy = main.client.credentials.policy

@@ -86,12 +86,12 @@ class Lease:
         is_draining: Callable[[], bool] = lambda: False,
     ) -> None:
         self._name_job = job
-        self._job = ""  # the latest name that `job()` has returned
+        self._job = ""
         self._term = term_seconds
         self._is_draining = is_draining
         self._rows = JobLease.objects.using(router.db_for_write(OutboxEntry))
         self._machine = f"{socket.gethostname()}:"
-        self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"  # this thread's value for `holder`
+        self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"
         self._row = _Row()
         # Four times of the monotonic clock each delay one action. The first two delay `refresh` as a whole.
         self._due_at = -math.inf  # the next regular refresh, which `at_once` can bring forward
@@ -102,7 +102,7 @@ class Lease:
             self._retry_at = math.inf  # The project has no database, so the job always runs without a lease.
         # While this is True, `_write` does not take the lease at all. See `record_failure`.
         self._has_failed = False
-        self._has_warned = False  # whether the current database outage has been logged
+        self._has_warned = False
 
     @property
     def is_held(self) -> bool:
@@ -110,12 +110,10 @@ class Lease:
 
     @property
     def is_standby(self) -> bool:
-        """Whether another process holds the lease."""
         return self._row.holder not in (_NOBODY, self._name) and self._row.age < self._term
 
     @property
     def is_shared(self) -> bool:
-        """Whether several processes want the job."""
         return self.is_standby or self._row.wanted_age < WANTED_TERMS * self._term
 
     @property
@@ -169,11 +167,9 @@ class Lease:
             self.close()
 
     def record_success(self) -> None:
-        """Note that the job has succeeded in this process, so that it may take the lease again after a failure."""
         self._has_failed = False
 
     def close(self) -> None:
-        """Give up the lease, if this thread holds it."""
         if not self.is_held:
             return
         try:
@@ -184,7 +180,6 @@ class Lease:
         release_pooled_connections()
 
     def _read(self) -> None:
-        """Load the job's row, and create it if it is missing."""
         job = self._name_job()
         if job != self._job:
             self._job, self._create_at = job, -math.inf
@@ -281,7 +276,6 @@ class Lease:
         return has_won
 
     def _do_without(self, error: Exception) -> None:
-        """Let the job run without a lease for a while, after a database error. Warn once per outage."""
         if not self._has_warned:
             _log.warning(
                 "Other instances may repeat the job %s, because its lease is unavailable: %s", self._job, error

@@ -14,7 +14,7 @@ APP_NAME = "orbit_site"
 
 class Mount(NamedTuple):
     path: str  # such as "/orbit/"
-    namespace: str  # for `reverse()`
+    namespace: str
     alias: str | None  # in TASKS; None for the main backend
 
 

@@ -167,15 +167,15 @@ class TestTheRun:
     def test_a_task_whose_row_stays_locked_stops_the_run_and_is_tried_again(self, world: World, monkeypatch):
         seen = [world.failed() for _ in range(3)]
         bulk_id = confirm(BulkVerb.DISMISS, *seen)
-        dismiss = replays.dismiss
+        dismiss = replays.dismiss_together
 
-        def busy(principal: Any, task_id: str, **more: Any) -> Any:
-            if task_id == seen[1].task_id:
+        def busy(principal: Any, revisions: dict[str, int], **more: Any) -> Any:
+            if seen[1].task_id in revisions:
                 raise OperationalError(1205, "Lock wait timeout exceeded; try restarting transaction")
-            return dismiss(principal, task_id, **more)
+            return dismiss(principal, revisions, **more)
 
         with monkeypatch.context() as patched:
-            patched.setattr(replays, "dismiss", busy)
+            patched.setattr(replays, "dismiss_together", busy)
             assert list(bulk.results_of(run(bulk_id)).values()) == [(True, ""), None, None]
         assert run(bulk_id).done == 3
 

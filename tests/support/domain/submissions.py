@@ -33,8 +33,8 @@ def poison(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     """Every transaction with that key fails after it has written its rows."""
     real = submission._accept_in
 
-    def poisoned(tx: Any, principal: Any, candidates: Any, claim: Any) -> Any:
-        outcomes = real(tx, principal, candidates, claim)
+    def poisoned(tx: Any, principal: Any, candidates: Any, hooks: Any, claim: Any) -> Any:
+        outcomes = real(tx, principal, candidates, hooks, claim)
         if any(one.key == key for one, _ in candidates):
             raise ZeroDivisionError("a fault of ours")
         return outcomes

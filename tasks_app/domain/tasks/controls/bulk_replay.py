@@ -66,7 +66,7 @@ class ReplayedItem(NamedTuple):
 def replay_many(
     principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
-    """Replays a selection, children first and one transaction per task, until `is_over()` returns True.
+    """Replays a selection, children first, until `is_over()` returns True.
 
     Repeating the key covers the same tasks, returns the same receipts, and retries the tasks that were rejected or not
     reached. Errors are raised only before the first replay.
@@ -85,7 +85,7 @@ def replay_many(
         if not isinstance(failure, OrbitError):
             telemetry.batch_item_failed(failure, is_outage=report.is_outage)
             failure = errors.Unavailable()
-        results[sources[len(report.results)]] = ItemResult.of(failure)
+        results |= dict.fromkeys(report.last_tried, ItemResult.of(failure))
     return [ReplayedItem(*item) for item in results.items()]
 
 

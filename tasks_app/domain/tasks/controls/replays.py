@@ -6,13 +6,15 @@ once.
 
 import hashlib
 import json
-from dataclasses import asdict
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import Any, Final
 
 from django.db.models import Exists, OuterRef, Q
 
 from tasks_app import errors
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (
     Tx,
     reading,
@@ -27,13 +29,15 @@ from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.records import uncounted_attempts
 from tasks_app.domain.tasks.records.origins import origin_of
-from tasks_app.domain.tasks.records.rows import TaskRow, lock, lock_own, require_revision, wrong_state
+from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_revision, require_visible, wrong_state
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
 from tasks_app.domain.tasks.submission.registry import handler_refs
-from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
+from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept, accept_some
+from tasks_app.domain.tasks.submission.values import Accepted, BatchHooks, NewTask
 from tasks_app.domain.tasks.workflows.inheritance import (
     NO_EDITS,
     Edits,
+    any_has_records,
     copy_to_replay,
     has_entered_result,
     replay_steps_status,
@@ -43,7 +47,7 @@ from tasks_app.errors import OrbitError
 from tasks_app.limits import (
     RETRY_ATTEMPTS_MAX,
 )
-from tasks_app.models import Child, Operation, Task, Wait
+from tasks_app.models import Attempt, Child, Operation, Step, Task, Wait
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
@@ -58,6 +62,20 @@ WAS_UNDONE: Final = Q(
     Exists(Task.objects.filter(_NAMES_OTHER_REPLAY, pk=OuterRef("replayed_from"))),
     state=TaskState.CANCELED,
     replayed_from__isnull=False,
+)
+# Matches the tasks whose replay takes no unique key, place in a sequence, parent or steps. None of their attempts is
+# uncounted (`uncounted_attempts`).
+IS_ORDINARY: Final = Q(
+    ~Exists(Child.objects.filter(child_id=OuterRef("pk"))),
+    ~Exists(Step.objects.filter(task_id=OuterRef("pk"))),
+    ~Exists(Wait.objects.filter(task_id=OuterRef("pk"))),
+    ~Exists(Attempt.objects.filter(task_id=OuterRef("pk"), is_uncounted=True)),
+    state__in=sorted(REPLAYABLE),
+    replayed_as=None,
+    unique_key=None,
+    sequence_key=None,
+    parent_task_id=None,
+    restored_at=None,
 )
 
 
@@ -90,7 +108,7 @@ def replay(
         audit_data["steps_discarded"] = "all"
 
     def earlier_receipt(otherwise: OrbitError) -> Receipt:
-        receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
+        receipt = _find_receipt(principal, operation, key, digest)
         if receipt is None:
             raise otherwise
         return receipt
@@ -99,9 +117,7 @@ def replay(
     source = own.select_related("handler", "resource").first()
     if source is None:
         return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # it may have been pruned since
-    if priority is None:  # The namespace's policy may have changed since, and with it the lowest priority.
-        priority = max(source.priority, priority_range(principal.policy)[0])
-    request = _replay_request(source, priority, delay_ms, edits.payload)
+    request = _replay_request(principal, source, priority, delay_ms, edits.payload, _added_attempts(source))
     steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
     handler_ref = None
     if steps_status is Steps.RECORDED:  # Only workers that support steps may claim the replay.
@@ -111,16 +127,105 @@ def replay(
     def inherit(tx: Tx, task: TaskView) -> None:
         if steps:
             is_corrected = source.is_corrected or edits != NO_EDITS or has_entered_result(source_id)
-            continued = {"first_task_id": source.first_task_id or source_id, "is_corrected": is_corrected or None}
-            Task.objects.filter(task_id=task.task_id).update(**continued)
+            _link_to_first_tasks(tx, {task.task_id: _continuation(source, is_corrected=is_corrected)})
         if steps_status != Steps.NONE:
             copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
         _inherit_parent(tx, source_id, task.task_id)
 
     def mark_source(tx: Tx, task: TaskView) -> None:
-        _mark_replayed(tx, principal, source, task, revision, author, reason, audit_data)
+        ledger = Ledger(tx)
+        family = _lock_with_parent(tx, source_id)
+        row = _require_replayable(source, family.get(source_id), revision)
+        _require_parent_in_scope(principal, family)
+        _mark_replayed(ledger, row, task.task_id, author, reason, audit_data)
+        ledger.flush()
 
-    submission = Submission(
+    submission = replace(
+        _submission(source, request, key, digest, actor, reason, operation),
+        traceparent=traceparent,
+        before_insert=mark_source,
+        after_insert=inherit,
+        handler_ref=handler_ref,
+    )
+    try:
+        return accept(principal, submission).receipt
+    except errors.AlreadyExists as error:
+        return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
+
+
+def replay_together(
+    principal: Principal,
+    revisions: Mapping[str, int | None],
+    *,
+    key_prefix: str,
+    priority: int | None,
+    reason: str | None,
+    actor: Actor | None,
+    operation: Operation,
+) -> dict[str, Receipt | OrbitError]:
+    """Replays tasks that match `IS_ORDINARY` in one transaction. Returns the results of the first ones, or of none.
+
+    Raises Unavailable if the replays may or may not exist.
+    """
+    found = with_ids(Task, list(revisions)).filter(IS_ORDINARY).select_related("handler", "resource")
+    sources = {source.task_id: source for source in found if source.namespace_id == principal.namespace_id}
+    if len(sources) < len(revisions) or any_has_records(list(sources)):
+        return {}
+    submissions = []
+    for source_id in revisions:
+        source = sources[source_id]
+        request = _replay_request(principal, source, priority, delay_ms=None, payload=None, added_attempts=0)
+        digest = _replay_digest(source_id, priority, None, NO_EDITS, keeps_steps=True)
+        submissions.append(_submission(source, request, key_prefix + source_id, digest, actor, reason, operation))
+
+    def sources_of(new_tasks: Sequence[NewTask]) -> dict[str, Task]:
+        return {new.task.task_id: sources[str(new.submission.replayed_from)] for new in new_tasks}
+
+    def mark_sources(tx: Tx, new_tasks: Sequence[NewTask]) -> None:
+        replayed = sources_of(new_tasks)
+        locked = lock(tx, [source.task_id for source in replayed.values()])
+        ledger = Ledger(tx)
+        for task_id, source in replayed.items():
+            row = _require_replayable(source, locked.get(source.task_id), revisions[source.task_id])
+            _mark_replayed(ledger, row, task_id, actor or principal.actor, reason, audit_data={})
+        ledger.flush()
+
+    def inherit(tx: Tx, new_tasks: Sequence[NewTask]) -> None:
+        continuations = {
+            task_id: _continuation(source, is_corrected=bool(source.is_corrected))
+            for task_id, source in sources_of(new_tasks).items()
+        }
+        _link_to_first_tasks(tx, continuations)
+
+    outcomes = accept_some(principal, submissions, BatchHooks(mark_sources, inherit))
+    results: dict[str, Receipt | OrbitError] = {}
+    for source_id, submission, outcome in zip(revisions, submissions, outcomes, strict=False):
+        match outcome:
+            case Accepted():
+                results[source_id] = outcome.receipt
+            case errors.Unavailable() | errors.Unauthenticated():
+                raise outcome
+            case errors.AlreadyExists():  # The same key may have replayed it while we waited for the row.
+                results[source_id] = _find_receipt(principal, operation, submission.key, submission.digest) or outcome
+            case _:
+                results[source_id] = outcome
+    return results
+
+
+def _find_receipt(principal: Principal, operation: Operation, key: str, digest: bytes) -> Receipt | None:
+    return find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
+
+
+def _submission(
+    source: Task,
+    request: SubmitRequest,
+    key: str,
+    digest: bytes,
+    actor: Actor | None,
+    reason: str | None,
+    operation: Operation,
+) -> Submission:
+    return Submission(
         key=key,
         request=request,
         digest=digest,
@@ -128,22 +233,23 @@ def replay(
         reason=reason,
         operation=operation,
         action=Action.TASKS_REPLAY,
-        replayed_from=source_id,
+        replayed_from=source.task_id,
         replayed_parent_id=source.parent_task_id,
         replayed_tags=decode_tags(source.tags),
-        origin=origin_of(source_id, source.origin),
-        traceparent=traceparent,
-        before_insert=mark_source,
-        after_insert=inherit,
-        handler_ref=handler_ref,
+        origin=origin_of(source.task_id, source.origin),
         restored_at=restored.mark_of_replay(source),
         if_held=IfHeld.REFUSE,
         resumes_sequence=sequences.halts(source),
     )
-    try:
-        return accept(principal, submission).receipt
-    except errors.AlreadyExists as error:
-        return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
+
+
+def _continuation(source: Task, *, is_corrected: bool) -> dict[str, Any]:
+    """Returns the columns that mark a replay as continuing the work of `source`."""
+    return {"first_task_id": source.first_task_id or source.task_id, "is_corrected": is_corrected or None}
+
+
+def _link_to_first_tasks(tx: Tx, continuations: Mapping[str, dict[str, Any]]) -> None:
+    tx.script([tx.dialect.update_by_id("orbit_task", "task_id", list(continuations), list(continuations.values()))])
 
 
 def _replay_digest(
@@ -157,12 +263,26 @@ def _replay_digest(
     return digest_of(_REPLAY_DIGEST_PREFIX, content)
 
 
-def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: str | None) -> SubmitRequest:
+def _added_attempts(task: Task) -> int:
+    if mode_of(task.retry_mode, task.retry_on_request) == RetryMode.NEVER:
+        return 0
+    with reading() as tx:
+        return uncounted_attempts.count(tx, task.task_id)
+
+
+def _replay_request(
+    principal: Principal,
+    task: Task,
+    priority: int | None,
+    delay_ms: int | None,
+    payload: str | None,
+    added_attempts: int,
+) -> SubmitRequest:
+    if priority is None:  # The namespace's policy may have changed since, and with it the lowest priority.
+        priority = max(task.priority, priority_range(principal.policy)[0])
     retry = NEVER
     mode = mode_of(task.retry_mode, task.retry_on_request)
     if mode != RetryMode.NEVER:
-        with reading() as tx:
-            added_attempts = uncounted_attempts.count(tx, task.task_id)
         # The task is not locked, so the count may include later attempts. The result is therefore kept at 1 or more.
         attempts = max(task.max_attempts - added_attempts, 1)
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
@@ -196,22 +316,8 @@ def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
     return lock(tx, [task_id, *parent_ids])
 
 
-def _mark_replayed(
-    tx: Tx,
-    principal: Principal,
-    source: Task,
-    task: TaskView,
-    revision: int | None,
-    actor: Actor,
-    reason: str | None,
-    audit_data: dict[str, Any],
-) -> None:
-    """Locks the original, checks that it may be replayed, and records `task` as its replay.
-
-    `source` was read without a lock, before its steps were read.
-    """
-    family = _lock_with_parent(tx, source.task_id)
-    row = family.get(source.task_id)
+def _require_replayable(source: Task, row: TaskRow | None, revision: int | None) -> TaskRow:
+    """`row` is the locked original. `source` was read without a lock, before its steps were read."""
     if row is None:
         raise errors.NotFound(NO_SUCH_TASK)
     if row.replayed_as is not None:
@@ -235,16 +341,23 @@ def _mark_replayed(
     if row.is_sensitive and not Task.objects.filter(task_id=row.task_id, erased_at=None).exists():
         message = "the task cannot be replayed, because its sensitive payload was erased"
         raise errors.FailedPrecondition.about("task_id", "was erased", message)
+    return row
+
+
+def _require_parent_in_scope(principal: Principal, family: Mapping[str, TaskRow]) -> None:
     # An unfinished parent gets the replay as a child and waits for it, so the principal must have access to the parent.
     unfinished = [member for member in family.values() if member.state not in FINAL_STATES]
     if not all(principal.in_scope(member.queue_id) for member in unfinished):
         message = "the task has an unfinished parent in a queue outside the credential's scope"
         raise errors.PermissionDenied.about("task_id", "has a parent outside the credential's scope", message)
-    ledger = Ledger(tx)
-    data = {"replayed_as": task.task_id}
+
+
+def _mark_replayed(
+    ledger: Ledger, row: TaskRow, replay_id: str, actor: Actor, reason: str | None, audit_data: dict[str, Any]
+) -> None:
+    data = {"replayed_as": replay_id}
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
     ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | audit_data)
-    ledger.flush()
 
 
 def was_undone(task: Task) -> bool:
@@ -300,25 +413,38 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
 
 def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> None:
     """Takes a FAILED task out of the dead letters. Idempotent."""
+    dismiss_together(principal, {task_id: revision}, reason=reason, actor=actor)
+
+
+def dismiss_together(principal: Principal, revisions: Mapping[str, int], *, reason: str, actor: Actor) -> None:
+    """Dismisses tasks in one transaction. If one of them is refused, it raises and dismisses none."""
 
     def run(tx: Tx) -> None:
-        row = lock_own(tx, principal, task_id)
-        if row.state is not TaskState.FAILED:
-            message = f"only a FAILED task can be dismissed; this one is {row.state.value}"
-            raise wrong_state(row, "must be FAILED", message)
-        if row.replayed_as is not None:
-            message = "the task was replayed, so it is no longer a dead letter"
-            raise errors.FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
-        is_undismissed = Task.objects.filter(task_id=task_id, dismissed_at=None).exists()
-        if is_undismissed:
+        locked = lock(tx, revisions)
+        undismissed = set(with_ids(Task, list(locked)).filter(dismissed_at=None).values_list("task_id", flat=True))
+        ledger = Ledger(tx)
+        for task_id, revision in revisions.items():
+            row = require_visible(principal, locked.get(task_id))
+            _require_dismissible(row)
+            if task_id not in undismissed:
+                continue
             require_revision(row, revision)
-            ledger = Ledger(tx)
             ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
             ledger.sequences.note_end(row, leaves=True)
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
+        if undismissed:
             ledger.flush()
 
     run_idempotent_transaction(run)
+
+
+def _require_dismissible(row: TaskRow) -> None:
+    if row.state is not TaskState.FAILED:
+        message = f"only a FAILED task can be dismissed; this one is {row.state.value}"
+        raise wrong_state(row, "must be FAILED", message)
+    if row.replayed_as is not None:
+        message = "the task was replayed, so it is no longer a dead letter"
+        raise errors.FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
 
 
 def digest_of(prefix: bytes, content: dict[str, Any]) -> bytes:

@@ -91,6 +91,7 @@ class Ledger:
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []
         self._failed: list[str] = []
+        self._no_longer_unknown: list[str] = []
         self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
         self._tag_rows: dict[str, dict[str, Any]] = {}
         self._counted: list[_CountedEvent] = []
@@ -116,7 +117,7 @@ class Ledger:
         if to not in states.TRANSITIONS[before]:
             raise IllegalMove(f"{before} -> {to}")
         if before is TaskState.UNKNOWN:
-            self.also(*inquiry_rows.close_statement(task.task_id))
+            self._no_longer_unknown.append(task.task_id)
         elif self._open_inquiry_before_ending(task, to, is_lost=is_lost):
             data = {**(data or {}), "ending": to.value}
             to, event = TaskState.UNKNOWN, EventType.UNKNOWN
@@ -237,6 +238,8 @@ class Ledger:
         """
         if self.sequences:
             self._advance_sequences()
+        if self._no_longer_unknown:
+            self.also(*inquiry_rows.close_statement(self.tx, self._no_longer_unknown))
         if self._audit_entries:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [update_tasks(self.tx, self._updates)] if self._updates else []

@@ -157,5 +157,9 @@ def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bo
         Inquiry.objects.filter(pk=row.task_id).update(heard_at=tx.now_us, **running)
 
 
-def close_statement(task_id: str) -> Query:
-    return "UPDATE orbit_inquiry SET due_at = NULL, asked_at = NULL WHERE task_id = %s", [task_id]
+def close_statement(tx: Tx, task_ids: Collection[str]) -> Query:
+    return (
+        f"UPDATE orbit_inquiry{tx.dialect.force_primary_key()} SET due_at = NULL, asked_at = NULL"
+        f" WHERE task_id IN ({placeholders(task_ids)})",
+        sorted(task_ids),
+    )

@@ -16,7 +16,16 @@ from tasks_app.domain.tasks.cancels.merged_calls import MergingCall
 from tasks_app.domain.tasks.records.references import reference_of
 from tasks_app.domain.tasks.submission import admission, inserts, registry, sequence_places
 from tasks_app.domain.tasks.submission.immediate_claim import ClaimFailed, ImmediateClaim
-from tasks_app.domain.tasks.submission.values import Accepted, Candidate, IfHeld, KeyTaken, Outcome, Receipt, Submission
+from tasks_app.domain.tasks.submission.values import (
+    Accepted,
+    BatchHooks,
+    Candidate,
+    IfHeld,
+    KeyTaken,
+    Outcome,
+    Receipt,
+    Submission,
+)
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import IdempotencyConflict, OrbitError, PermissionDenied, Unauthenticated, Unavailable
 from tasks_app.limits import PAYLOAD_BYTES_MAX
@@ -32,7 +41,9 @@ def accept(principal: Principal, submission: Submission) -> Accepted:
     return outcome
 
 
-def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list[Outcome]:
+def accept_some(
+    principal: Principal, submissions: Sequence[Submission], hooks: BatchHooks | None = None
+) -> list[Outcome]:
     """Handles as many submissions as fit into one transaction, and returns `Accepted` or an error for each of those.
 
     It handles at least the first, but large payloads, a repeated key, a nearly full queue or a refusal in a sequence
@@ -41,9 +52,9 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
     with closing(ImmediateClaim()) as claim:
         try:
-            outcomes = _accept_with_retries(principal, candidates, claim)
+            outcomes = _accept_with_retries(principal, candidates, hooks, claim)
         except CommitOutcomeUnknown:
-            outcomes = _resolve_unknown_commit(principal, candidates)
+            outcomes = _resolve_unknown_commit(principal, candidates, hooks)
             claim.resolve_unknown_commit()
     if _any_accepted(outcomes):
         crash_points.point("accept.committed")
@@ -52,13 +63,22 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
 
 
 def _accept_in(
-    tx: Tx, principal: Principal, candidates: Sequence[Candidate], claim: ImmediateClaim | None
+    tx: Tx,
+    principal: Principal,
+    candidates: Sequence[Candidate],
+    hooks: BatchHooks | None,
+    claim: ImmediateClaim | None,
 ) -> list[Outcome]:
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
     snapshot.unique_keys.store(tx, principal.namespace_id, principal.policy)
     if new_tasks:
-        inserts.write_tasks(tx, snapshot, new_tasks, claim)
+        if hooks is None:
+            inserts.write_tasks(tx, snapshot, new_tasks, claim)
+        else:
+            hooks.before_insert(tx, new_tasks)
+            inserts.write_tasks(tx, snapshot, new_tasks, None)  # The second hook may still change the tasks.
+            hooks.after_insert(tx, new_tasks)
         crash_points.point("accept.before_commit")
     merged_calls.record(tx, principal.namespace_id, _merging_calls(snapshot))
     if not _any_accepted(outcomes):
@@ -75,10 +95,10 @@ def _merging_calls(snapshot: admission.Snapshot) -> list[MergingCall]:
 
 
 def _accept_with_retries(
-    principal: Principal, candidates: Sequence[Candidate], claim: ImmediateClaim | None = None
+    principal: Principal, candidates: Sequence[Candidate], hooks: BatchHooks | None, claim: ImmediateClaim | None = None
 ) -> list[Outcome]:
     while True:
-        transaction = partial(_accept_in, principal=principal, candidates=candidates, claim=claim)
+        transaction = partial(_accept_in, principal=principal, candidates=candidates, hooks=hooks, claim=claim)
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
@@ -94,7 +114,9 @@ def _accept_with_retries(
             candidates = candidates[:1]  # The first may still fit.
 
 
-def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+def _resolve_unknown_commit(
+    principal: Principal, candidates: Sequence[Candidate], hooks: BatchHooks | None
+) -> list[Outcome]:
     """Submits all candidates again after a COMMIT got no reply. If that commit took effect, they are now duplicates.
 
     The read of their idempotency keys waits for the lost transaction to end.
@@ -102,7 +124,7 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
     outcomes: list[Outcome] = []
     while remaining := _unresolved(candidates, outcomes):
         try:
-            outcomes += _accept_with_retries(principal, remaining)
+            outcomes += _accept_with_retries(principal, remaining, hooks)
         except UNAVAILABLE_ERRORS:
             outcomes += [Unavailable() for _ in remaining]
     # If the caller has lost access meanwhile, its task may exist, so a refusal would be wrong.

@@ -1,6 +1,6 @@
 """The values that the steps of a submission take, return and raise."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
@@ -122,6 +122,16 @@ class NewTask(NamedTuple):
         """
         deadline_at = self.task.deadline_at
         return deadline_at is not None and deadline_at <= self.task.created_at and self.submission.recovered_id is None
+
+
+class BatchHooks(NamedTuple):
+    """Like the hooks of a `Submission`, but each runs once in a transaction, with all of its new tasks.
+
+    `before_insert` runs after admission. If it refuses, only the first submission is tried again.
+    """
+
+    before_insert: Callable[[Tx, Sequence[NewTask]], None]
+    after_insert: Callable[[Tx, Sequence[NewTask]], None]
 
 
 class KeyTaken(Exception):

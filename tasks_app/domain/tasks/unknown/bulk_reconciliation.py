@@ -1,23 +1,63 @@
 """Applies one decision to a selection of UNKNOWN tasks, and refuses those that need individual attention."""
 
 import json
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
+from django.db.models import Exists, OuterRef, Q
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.unknown.reconciliation import RECONCILE, Decision, Verdict, reconcile
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records import rows
+from tasks_app.domain.tasks.unknown.reconciliation import RECONCILE, Decision, Verdict, add_decision, reconcile
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_found
-from tasks_app.models import Attempt, AuditEntry, Task
+from tasks_app.models import Attempt, AuditEntry, Inquiry, Step, Task
 from tasks_app.rules.endings import Report
 from tasks_app.shared.messages import NO_SUCH_TASK
-from tasks_app.states import Steps
+from tasks_app.states import Steps, StepState, TaskState
 
 REQUEST_TASKS_MAX: Final = 200
 DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONTINUE needs the result of each step
 CHANGED: Final = "the task changed after it was selected"
 HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"
 REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; resolve the task individually"
+# Matches the UNKNOWN tasks for which no decision is refused or needs a further query.
+IS_ORDINARY: Final = Q(
+    ~Q(steps=Steps.OPEN),
+    ~Q(is_debounced=True),
+    ~Exists(Step.objects.filter(task_id=OuterRef("pk"), state=StepState.OPEN)),
+    ~Exists(Inquiry.objects.filter(pk=OuterRef("pk"), due_at__isnull=False)),
+    ~Exists(Attempt.objects.filter(task_id=OuterRef("pk"), late_report__isnull=False)),
+    state=TaskState.UNKNOWN,
+    sequence_key=None,
+)
+
+
+def resolve_together(
+    principal: Principal, revisions: Mapping[str, int], decision: Decision, *, reason: str, actor: Actor
+) -> None:
+    """Resolves ordinary tasks in one transaction. If one of them has changed, it raises and resolves none."""
+    verdict = Verdict(decision, reason)
+
+    def run(tx: Tx) -> None:
+        locked = rows.lock(tx, revisions)
+        # This must be read under the locks, because a late report does not change the revision.
+        if with_ids(Task, list(revisions)).filter(IS_ORDINARY).count() < len(revisions):
+            raise RevisionConflict(CHANGED)
+        ledger = Ledger(tx)
+        for task_id, revision in revisions.items():
+            row = rows.require_visible(principal, locked.get(task_id))
+            rows.require_revision(row, revision)
+            add_decision(ledger, row, verdict, actor, is_ordinary=True)
+        ledger.flush()
+
+    run_idempotent_transaction(run)
+    crash_points.point("reconcile.committed")
 
 
 def resolve(

@@ -104,15 +104,24 @@ def decide(tx: Tx, row: TaskRow, verdict: Verdict, actor: Actor) -> None:
     Raises FailedPrecondition, before any change, if a step's result does not fit, or if the task would run again before
     its turn in a sequence.
     """
-    ledger, revision = Ledger(tx), row.revision
-    state, changes = _outcome(ledger, row, verdict, actor)
+    ledger = Ledger(tx)
+    add_decision(ledger, row, verdict, actor)
+    ledger.flush()
+
+
+def add_decision(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, *, is_ordinary: bool = False) -> None:
+    """Resolves the task with the ledger's next flush.
+
+    `is_ordinary` saves two queries: the caller has found, under the task's lock, no open step and no open inquiry.
+    """
+    revision = row.revision
+    state, changes = _outcome(ledger, row, verdict, actor, is_ordinary=is_ordinary)
     data = {"decision": verdict.decision.value}
     if verdict.source is not None:
         data["source"] = verdict.source.value
     ledger.move(row, state, event=EventType.RECONCILED, data={**data, "reason": verdict.reason}, changes=changes)
     action = f"{RECONCILE}_{verdict.decision.value.lower()}"
     ledger.write_audit(actor, action, row, revision=revision, reason=verdict.reason, data=data)
-    ledger.flush()
 
 
 def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
@@ -138,7 +147,9 @@ def _require_open_step(principal: Principal, task_id: str, name: str | None) -> 
         raise FailedPrecondition.about("step.name", "must be the open step", message, step=step.name)
 
 
-def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
+def _outcome(
+    ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, *, is_ordinary: bool
+) -> tuple[TaskState, dict[str, Any]]:
     if verdict.ending is not None:
         return verdict.ending, {}
     if verdict.decision is Decision.FAILED:
@@ -147,21 +158,21 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
     changes: dict[str, Any] = {"error": None, "error_code": None}
     if verdict.decision is Decision.SUCCEEDED:
         return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
-    return _outcome_of_rerun(ledger, row, verdict, actor, changes)
+    return _outcome_of_rerun(ledger, row, verdict, actor, changes, is_ordinary=is_ordinary)
 
 
 def _outcome_of_rerun(
-    ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, changes: dict[str, Any]
+    ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, changes: dict[str, Any], *, is_ordinary: bool
 ) -> tuple[TaskState, dict[str, Any]]:
     """Makes the task READY, unless a cancel, a newer debounced call or its deadline came while it was UNKNOWN.
 
     An operator's decision overrides the deadline.
     """
-    step_changes = _resolve_open_step(ledger, row, verdict, actor)
+    step_changes = {} if is_ordinary else _resolve_open_step(ledger, row, verdict, actor)
     changes |= step_changes
     is_automatic = verdict.source is not None
     had_open_step = bool(step_changes)
-    if row.cancel_requested_at is not None or is_being_canceled(row):
+    if row.cancel_requested_at is not None or (not is_ordinary and is_being_canceled(row)):
         return TaskState.CANCELED, changes
     if row.is_debounced and Task.objects.filter(pk=row.task_id, superseded_by__isnull=False).exists():
         return TaskState.CANCELED, changes

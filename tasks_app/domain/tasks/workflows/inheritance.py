@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django.db.models import Q, Subquery
+from django.db.models import Q, QuerySet, Subquery
 
 from tasks_app import errors, ids
 from tasks_app.databases.index_hints import with_ids
@@ -148,12 +148,7 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
 
     With these records, a replay does not submit them again.
     """
-    prefix = gathers.key_prefix(task_id)
-    receipts = IdempotencyRecord.objects.filter(
-        namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
-        operation=Operation.TASK_SUBMIT,
-        idempotency_key__range=(prefix, f"{prefix}~"),
-    )
+    receipts = _gather_receipts(task_id)
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
     results = {step.name: step.result or "null" for step in recorded}
 
@@ -162,6 +157,22 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
 
     parts = gathers.unrecorded_parts(task_id, children, results, parsed_result)
     return _unsaved_parts(parts, first_number=max((step.number for step in recorded), default=0) + 1)
+
+
+def _gather_receipts(task_id: str) -> QuerySet[IdempotencyRecord]:
+    prefix = gathers.key_prefix(task_id)
+    return IdempotencyRecord.objects.filter(
+        namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
+        operation=Operation.TASK_SUBMIT,
+        idempotency_key__range=(prefix, f"{prefix}~"),
+    )
+
+
+def any_has_records(task_ids: Sequence[str]) -> bool:
+    """Whether a replay of one of these tasks may inherit something."""
+    recorded = Step.objects.filter(task_id__in=task_ids).values("task_id")
+    receipts = [_gather_receipts(task_id).values("task_id") for task_id in task_ids]
+    return recorded.union(*receipts, all=True).exists()
 
 
 def _unsaved_parts(parts: Mapping[str, object], first_number: int) -> list[Step]:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks.controls import bulk_replay, replays
+from tasks_app.domain.tasks.controls import bulk_actions, bulk_replay, replays
 from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria, ReplayedItem
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants.credentials import operator_of
@@ -243,12 +243,13 @@ def test_one_replayed_by_another_hand_is_refused_and_does_not_stop_the_others(te
     assert items[1].result.error.details[0]["task_id"] == new_id
 
 
-def test_a_credential_revoked_midway_ends_it(tenant: Tenant, points: Any) -> None:
-    [failed(tenant) for _ in range(3)]
+def test_a_credential_revoked_midway_ends_it(tenant: Tenant, points: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk_actions, "TRANSACTION_TASKS_MAX", 2)
+    [failed(tenant) for _ in range(4)]
     points.once("accept.committed", lambda: f.revoke(tenant))
     items = replay_many(tenant)
-    assert verdicts(items) == ["ACCEPTED", "REJECTED", "NOT_ATTEMPTED"]
-    assert isinstance(items[1].result.error, Unauthenticated)
+    assert verdicts(items) == ["ACCEPTED", "ACCEPTED", "REJECTED", "NOT_ATTEMPTED"]
+    assert isinstance(items[2].result.error, Unauthenticated)
 
 
 def test_a_callers_key_is_never_an_items_key(tenant: Tenant) -> None:

@@ -77,7 +77,7 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
     unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
     is_decided = not unchanged.exists()
     if is_decided:
-        tx.execute(*close_statement(inquiry.pk))
+        tx.execute(*close_statement(tx, [inquiry.pk]))
     return is_decided
 
 

@@ -11,12 +11,12 @@ from tasks_app.domain.tasks.controls import bulk_actions, replays
 from tasks_app.domain.tasks.controls.bulk_actions import Dismiss, Reconcile, Replay, Verb
 from tasks_app.domain.tasks.unknown import bulk_reconciliation
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.errors import AlreadyExists, FailedPrecondition, NotFound, QueueFull
+from tasks_app.errors import AlreadyExists, FailedPrecondition, NotFound, OrbitError, QueueFull
 from tasks_app.models import Step, Task
 from tasks_app.rules.endings import Report
 from tasks_app.shared import gathers
 from tasks_app.states import TaskState
-from tests.support.database_proxy import DatabaseProxy
+from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import dead_letters
 from tests.support.domain.statement_count import statements
 from tests.tasks_app import factories as f
@@ -143,3 +143,19 @@ def test_the_tasks_of_another_tenant_are_not_found(tenant: Tenant, verb: Verb, m
     selection, stranger = seen(make(tenant, 2)), f.make_tenant()
     with f.nothing_changes():
         assert [type(result) for result in run(stranger, verb, selection).values()] == [NotFound, NotFound]
+
+
+@pytest.mark.server_only("answers of COMMIT are lost between a client and a server")
+@pytest.mark.parametrize("when", When)
+@pytest.mark.parametrize(
+    ("verb", "make", "event"),
+    [(REPLAY, failed, "REPLAYED"), (DISMISS, failed, "DISMISSED"), (RETRY, lost, "RECONCILED")],
+)
+def test_a_batch_whose_answer_was_lost_is_applied_once(
+    tenant: Tenant, proxy: DatabaseProxy, when: When, verb: Verb, make: Any, event: str
+) -> None:
+    selection = seen(make(tenant, 3))
+    proxy.lose(Loss(when))
+    results = run(tenant, verb, selection)
+    assert not any(isinstance(result, OrbitError) for result in results.values())
+    assert [f.events_of(task_id).count(event) for task_id in selection] == [1, 1, 1]

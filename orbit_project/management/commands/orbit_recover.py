@@ -18,6 +18,7 @@ from django.db import Error as DatabaseError
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
+from lifecycle_app.models import OperationIntent, StorageNode
 from orbit_project.serving.outboxes.relay import Outbox
 from tasks_app import ids
 from tasks_app.databases.transactions import database_now_us
@@ -46,9 +47,10 @@ Orbit cannot know what else happened after the backup. Check these:
   - Cancellations, signals, dismissals and decisions about UNKNOWN tasks are undone.
   - Queues, functions, limits, schedules and webhooks have their earlier settings and pauses.
   - Tasks that clients submitted without an outbox are gone, and so are their idempotency keys.
-  - A task that runs again repeats its calls of enqueue(), and webhooks can repeat events.
-  - Operation intents may be missing or outdated. Compare them with the external service before you start a node.
-"""
+  - A task that runs again repeats its calls of enqueue(), and webhooks can repeat events."""
+UNKNOWABLE_INTENTS: Final = (
+    "  - Operation intents may be missing or outdated. Compare them with the external service before you start a node."
+)
 
 
 class Command(ServerCommand):
@@ -98,7 +100,8 @@ class Command(ServerCommand):
             report = recovery.recover(lost, stopped_at=stopped_at, again=again, dry_run=dry_run)
         if is_copy:
             copies = "Orbit's database and the project's" if options["project_copy_id"] else "Orbit's database"
-            self.stdout.write(f"Copies that the recovery confirms: {copies}. The original must no longer be in use.")
+            self.stdout.write(f"Restored data that the recovery confirms: {copies}.")
+            self.stdout.write("If the database from which the backup was made still exists, do not use it any more.")
         self.stdout.write("\n".join(_lines(report, [namespace for namespace, _ in outboxes], dry_run=dry_run)))
         if report.failures:
             raise CommandError("\n  ".join(["these cannot be recovered:", *report.failures]), returncode=3)
@@ -133,6 +136,9 @@ def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -
     if report.bulk_operations:
         yield f"Bulk operations stopped: {report.bulk_operations}"
     yield UNKNOWABLE
+    if StorageNode.objects.exists() or OperationIntent.objects.exists():
+        yield UNKNOWABLE_INTENTS
+    yield ""
     if dry_run:
         yield "This was a dry run. Nothing was changed."
     else:

@@ -27,6 +27,7 @@ OWN_ERRORS: Final = (
     gettext_noop("a step was started, but its outcome is unknown"),
     gettext_noop("the database was restored from a backup, and this task may have run after the backup was made"),
     gettext_noop("the database was restored from a backup, and this step may have run after the backup was made"),
+    gettext_noop("the outcome was already unknown before the backup was made, and the task may also have run after it"),
     gettext_noop("the message was erased, because the task is sensitive"),
 )
 _RESERVED = _("A worker has been offered this task but has not started it yet.")

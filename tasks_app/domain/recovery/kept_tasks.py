@@ -10,7 +10,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.recovery.period import Fate, LostPeriod, fate_if_due
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
-from tasks_app.domain.tasks.ledger.restored import make_unknown
+from tasks_app.domain.tasks.ledger.restored import make_unknown, restore_error
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, is_behind
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
@@ -85,7 +85,7 @@ def _restart(ledger: Ledger, row: TaskRow) -> None:
         expire_lease(ledger, row)
         return
     assert row.attempt_id is not None
-    ledger.end_attempt(row.attempt_id, AttemptState.LOST)
+    ledger.end_attempt(row.attempt_id, AttemptState.LOST, error=restore_error())
     data = {"attempt": row.attempts, "error_code": RESTORED}
     changes = {"max_attempts": row.max_attempts + 1}
     ledger.move(row, TaskState.READY, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)

@@ -106,6 +106,36 @@ def test_an_unsafe_task_runs_only_after_a_decision_and_with_a_higher_token(tenan
     assert_sound()
 
 
+@pytest.mark.parametrize("code", ["NO_ANSWER", None])
+def test_a_doubt_from_before_the_backup_stays_visible(tenant, code):
+    doubted, running = f.running(tenant), f.running(tenant)
+    if code is None:
+        f.lose(doubted)
+    else:
+        f.finish(doubted, Report.UNKNOWN, error_code=code)
+    original = json.loads(f.row(doubted).error or "null")
+    recover()
+    assert "already unknown" not in f.row(running).error
+    recover("--again")
+
+    error = json.loads(f.row(doubted).error)
+    assert is_in_doubt(doubted) and "already unknown before the backup" in error["message"]
+    assert error.get("cause") == original
+    assert_sound()
+
+
+@pytest.mark.parametrize("options", [{}, {"retry": SAFE}])
+def test_an_attempt_that_a_recovery_ends_names_the_restore(tenant, options):
+    f.running(tenant, **options)
+    recover()
+    (attempt,) = f.rows_of("orbit_attempt")
+    assert json.loads(attempt.error or "{}").get("code") == "RESTORED"
+
+
+def test_the_report_leaves_out_operation_intents_if_the_backup_has_none(tenant):
+    assert "Operation intents" not in recover()
+
+
 @pytest.mark.smoke
 def test_safe_tasks_run_again_after_the_resume_and_earlier_pauses_stay(tenant):
     running = f.running(tenant, retry=replace(SAFE, max_attempts=1))

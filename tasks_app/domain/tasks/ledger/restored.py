@@ -4,6 +4,7 @@ A marked task that must not run twice becomes UNKNOWN. One that is safe to repea
 beforehand whether it has steps or children that must not run twice, so it asks about each when the task reaches it.
 """
 
+import json
 from typing import Final
 
 from django.db.models import Q
@@ -18,20 +19,26 @@ from tasks_app.rules.restores import RESTORED
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryMode, Steps, TaskState
 
 _MESSAGE: Final = "the database was restored from a backup, and this {} may have run after the backup was made"
+_EARLIER_DOUBT_MESSAGE: Final = (
+    "the outcome was already unknown before the backup was made, and the task may also have run after it"
+)
+
+
+def restore_error(step_details: str | None = None) -> str:
+    return error_json(RESTORED, _MESSAGE.format("task" if step_details is None else "step"), step_details)
 
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
     if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
         return  # That record is in the project's database, so it also shows whether the task ran after the backup.
-    subject = "task" if step_details is None else "step"
-    error = error_json(RESTORED, _MESSAGE.format(subject), step_details)
+    was_unknown = row.state is TaskState.UNKNOWN
+    error = _error_with_earlier_doubt(row, step_details) if was_unknown else restore_error(step_details)
     data = {"attempt": row.attempts, "error_code": RESTORED}
     changes = {"error": error, "error_code": RESTORED}
     if row.state is TaskState.RUNNING:
         assert row.attempt_id is not None
-        ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    # A task that is UNKNOWN already gets the new error too, because an operator may have retried it after the backup.
-    if row.state is TaskState.UNKNOWN:
+        ledger.end_attempt(row.attempt_id, AttemptState.LOST, error=error)
+    if was_unknown:
         ledger.note(row, event=EventType.UNKNOWN, data=data, changes=changes)
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)
@@ -39,6 +46,17 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
         inquiry_rows.open_if_declared(ledger.tx, row, UNDECLARED)
     else:
         inquiry_rows.open_inquiry(ledger.tx, row, InquiryKind.RESTORED)
+
+
+def _error_with_earlier_doubt(row: TaskRow, step_details: str | None) -> str:
+    """Returns the new error of a task that is UNKNOWN in the backup. Its earlier error becomes the cause.
+
+    The task needs a new error, because an operator may have retried it after the backup.
+    """
+    earlier = Task.objects.values_list("error", flat=True).get(pk=row.task_id)
+    if earlier is not None and json.loads(earlier, parse_int=str).get("message") == _EARLIER_DOUBT_MESSAGE:
+        return earlier
+    return error_json(RESTORED, _EARLIER_DOUBT_MESSAGE, step_details, cause=earlier)
 
 
 def _is_looking_for_completion_record(row: TaskRow) -> bool:

@@ -3,6 +3,7 @@
 import pytest
 
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
+from tasks_app.domain.recovery import recovery
 from tasks_app.domain.tasks.attempts import task_errors
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
@@ -58,3 +59,11 @@ def test_orbits_own_errors_are_shown_and_found_in_the_users_language(world, clie
     page = text(chinese.get(TASKS, {"q": "步骤已开始"}))
     assert lost.pk in page and "步骤已开始，但结果未知" in page
     assert set(task_errors._ERROR_MESSAGES.values()) <= set(OWN_ERRORS)
+
+
+def test_a_restore_is_not_blamed_on_the_worker(world, operator, monkeypatch):
+    monkeypatch.setattr(recovery, "CHECK_SECONDS", 0)
+    running = world.started()
+    recovery.recover([])
+    page = text(operator.get(detail(task(f.id_of(running)))))
+    assert "restored from a backup" in page and "reported an outcome" not in page

@@ -39,7 +39,8 @@ def lost_worker(task: Task) -> str | None:
     last = attempts[-1]
     if last.still_running:
         return f"still running: the lease of attempt {last.attempt} expired, but {last.worker_name} still reports it"
-    if last.state != "LOST":
+    is_restored = task.error is not None and task.error.code == "RESTORED"  # A restore ends attempts as LOST too.
+    if last.state != "LOST" or is_restored:
         return None
     return _describe_loss(task, last)
 
@@ -62,7 +63,8 @@ def _describe_loss(task: Task, attempt: Attempt) -> str:
     else:
         why = "worker lost"
     number, worker = attempt.attempt, attempt.worker_name
-    if attempt.error is not None:
+    # LEASE_LOST says only that the code stopped after the lease had expired.
+    if attempt.error is not None and attempt.error.code != "LEASE_LOST":
         return f"{why}: attempt {number} on {worker}: {attempt.error.code}: {attempt.error.message}"
     loss = f"{why}: the lease of attempt {number} expired before {worker} reported an outcome"
     if attempt.late_report is None:

@@ -27,11 +27,13 @@ from tasks_app.admin.tasks.task_summary import (
     task_address,
 )
 from tasks_app.domain.tasks.controls import run_now
+from tasks_app.domain.tasks.unknown.incidents import reported_loss
 from tasks_app.domain.tasks.unknown.inquiries.status import is_being_checked
 from tasks_app.domain.tasks.workflows import step_records
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text
 from tasks_app.models import Attempt, AuditEntry, Step, Task, Wait
+from tasks_app.rules.restores import RESTORED
 from tasks_app.states import FINAL_STATES, NOT_STARTED, AttemptState, StepState, TaskState
 
 ROWS_PER_PAGE: Final = 50
@@ -216,11 +218,8 @@ class Timeline:
         if attempt.progress_percent is not None:
             message = attempt.progress_message if self.may_read else None
             row.notes.append(f"{attempt.progress_percent}% {message or ''}".strip())
-        if attempt.state == AttemptState.LOST and attempt.error:
-            # A lost attempt has an error only if its worker lived to report the loss.
-            row.notes.append(_("The task’s process ended before it reported an outcome."))
-        elif attempt.state == AttemptState.LOST:
-            row.notes.append(_("The lease expired before the worker reported an outcome."))
+        if attempt.state == AttemptState.LOST:
+            row.notes += _loss_notes(attempt)
         if self.may_read and attempt.error:
             row.error = shortened(_error_text(attempt), ERROR_SHOWN_MAX)
             row.error_address = document_address(self.task.task_id, "attempt-error", attempt.attempt_id)
@@ -402,6 +401,14 @@ def is_retry(attempt: Attempt) -> bool:
 
 def _has_suspended_task(attempt: Attempt) -> bool:
     return attempt.state == AttemptState.WAITING and not is_retry(attempt) and not attempt.snoozed_until
+
+
+def _loss_notes(attempt: Attempt) -> list[str]:
+    if not attempt.error:
+        return [_("The lease expired before the worker reported an outcome.")]
+    if reported_loss(attempt.error).get("code") == RESTORED:
+        return []  # A recovery ended the attempt, as its error says.
+    return [_("The task’s process ended before it reported an outcome.")]
 
 
 def _error_text(attempt: Attempt) -> str:

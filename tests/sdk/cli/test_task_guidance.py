@@ -140,6 +140,22 @@ def test_show_does_not_blame_the_worker_for_a_timeout(api: FakeApi, orbit: Orbit
     assert shown(orbit)["cause"] == "timed out: the lease of attempt 1 expired before w-1 reported an outcome"
 
 
+def test_show_does_not_blame_the_worker_for_a_restore(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, error={"code": "RESTORED", "message": "may have run"})
+    api.page(PRICE)
+    api.page(attempt(1, "LOST"))
+
+    assert "cause" not in shown(orbit)
+
+
+def test_show_does_not_take_the_end_of_a_lease_for_its_cause(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1, error={"code": "ATTEMPT_TIMEOUT", "message": "too long"})
+    api.page(PRICE)
+    api.page(attempt(1, "LOST") | {"error": {"code": "LEASE_LOST", "message": "it ended"}})
+
+    assert shown(orbit)["cause"] == "timed out: the lease of attempt 1 expired before w-1 reported an outcome"
+
+
 def test_show_prints_an_unknown_task_even_if_its_history_cannot_be_read(api: FakeApi, orbit: Orbit) -> None:
     api.task(state="UNKNOWN", attempts=1, losses=1)
     api.failure(404, "NOT_FOUND")

@@ -19,6 +19,7 @@ _ERROR_MESSAGES = {
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
 _DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
 _RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
+_LEASE_LOST = "LEASE_LOST"  # A worker's report with this code says only that the code has stopped, and not why.
 
 
 class StoredError(NamedTuple):
@@ -43,7 +44,8 @@ def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> Sto
         return reported
     details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
     message = _own_message(own_code, reported.code, is_retried=ending.retry_at is not None)
-    return StoredError(error_json(own_code, message, details, cause=reported.json), own_code)
+    cause = None if is_lost and reported.code == _LEASE_LOST else reported.json
+    return StoredError(error_json(own_code, message, details, cause=cause), own_code)
 
 
 def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> str:

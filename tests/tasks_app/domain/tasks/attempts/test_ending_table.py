@@ -138,6 +138,13 @@ def test_a_reported_loss_ends_like_an_expired_lease(tenant: Tenant, asked, repor
         assert (attempt.state, json.loads(attempt.error)) == ("LOST", cause)
 
 
+def test_the_end_of_a_lease_is_not_the_cause_of_a_timeout(tenant: Tenant):
+    offer = asked_to_stop(tenant, NEVER, StopReason.ATTEMPT_TIMEOUT)
+    f.finish(offer, Report.LEASE_ENDED, error_code="LEASE_LOST")
+    error = json.loads(f.row(offer).error)
+    assert (error["code"], error.get("cause")) == ("ATTEMPT_TIMEOUT", None)
+
+
 def stop_in_order(offer: Offer) -> None:
     assert f.finish(offer, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").answer is Answer.COMMITTED
     f.lose(offer)

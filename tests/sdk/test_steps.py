@@ -280,6 +280,7 @@ def test_a_child_that_fails_is_reported_with_all_outcomes() -> None:
     def order(ctx: Context, payload: Any) -> Any:
         one, two = ctx.gather([ctx.child("photo", 1), ctx.child("photo", 2)], return_exceptions=True)
         seen.append((one, two.outcomes[0].error["code"]))
+        assert str(two).startswith(f"child task {two.outcomes[0].task_id} is FAILED: TORN")
         ctx.gather([ctx.child("photo", 2)])
 
     worker.handler("photo")(lambda ctx, payload: raising(Fail("TORN")) if payload == 2 else payload)

@@ -88,8 +88,9 @@ class ChildFailed(PicklableException, Exception):
         failed = [outcome for outcome in self.outcomes if not outcome.succeeded]
         first = failed[0]
         reason = f": {first.error['code']}: {first.error['message']}" if first.error else ""
-        count = f"{len(failed)} of {len(self.outcomes)} children did not succeed"
-        super().__init__(f"{count}; task {first.task_id} is {first.state}{reason}")
+        # With `return_exceptions=True`, there is only this child's outcome, however many children were gathered.
+        count = f"{len(failed)} of {len(self.outcomes)} children did not succeed; " if len(self.outcomes) > 1 else ""
+        super().__init__(f"{count}child task {first.task_id} is {first.state}{reason}")
 
 
 class Suspended(BaseException):

@@ -47,6 +47,8 @@ class HttpServer(Protocol):
     exchanges: set[OrbitRequest]
     uploads_bytes: int
 
+    def upgrade(self, request: OrbitRequest) -> None: ...
+
 
 class OrbitRequest(http.Request):
     """It belongs to the event loop's thread, but any thread may read `gone`."""

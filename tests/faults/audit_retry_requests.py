@@ -15,6 +15,8 @@ def audit_retry_requests(database: Database) -> Report:
             report.counts["retries on request"] += 1
         elif "until" in json.loads(data):  # The attempt reported a wait, as after Celery's `self.retry()`.
             report.counts["retries as waits"] += 1
+        elif json.loads(data).get("reason") == "NOT_DELIVERED":  # It never ran. The books would show its work twice.
+            report.counts["undone starts"] += 1
         else:
             report.faults.append(f"task {task_id} is not safe to repeat, but was retried after {data}")
     return report

@@ -7,11 +7,11 @@ from setuptools import find_packages, setup
 
 # Templates and translations are at the top of the checkout and inside the installed package.
 MOVED = {"orbit_project.templates": "templates", "orbit_project.locale": "locale"}
-SHARED = "sdk/orbit_sdk/shared"
-FOLDERS = {**MOVED, "tasks_app.shared": SHARED, "tasks_app.shared.outbox": f"{SHARED}/outbox"}
+CONTRACT = "sdk/orbit_sdk/contract"
+FOLDERS = {**MOVED, "tasks_app.contract": CONTRACT, "tasks_app.contract.outbox": f"{CONTRACT}/outbox"}
 APPS = ["orbit_project*", "tasks_app*", "workers_app*", "lifecycle_app*"]
-VERSION = run_path(f"{SHARED}/version.py")["VERSION"]
-describe = run_path(f"{SHARED}/publication.py")["package_description"]
+VERSION = run_path(f"{CONTRACT}/version.py")["VERSION"]
+describe = run_path(f"{CONTRACT}/publication.py")["package_description"]
 
 setup(
     version=VERSION,

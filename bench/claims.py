@@ -15,8 +15,8 @@ def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
     django.setup()
     from tasks_app import ids
-    from tasks_app.domain.tasks.attempts import attempts
-    from tasks_app.domain.tasks.claims import claims
+    from tasks_app.domain.core.attempts import attempts
+    from tasks_app.domain.core.claims import claims
     from tasks_app.rules.attempt_items import AttemptRef, Claimant, ReleaseItem
     from tasks_app.states import Policy
 

@@ -1,6 +1,7 @@
 """Runs plain tasks for `bench.release_cost`, with the server and test factories that PYTHONPATH selects."""
 
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import django
@@ -9,7 +10,9 @@ from django.core.management import call_command
 django.setup()
 call_command("migrate", verbosity=0)
 
-reads = import_module("tasks_app.domain.tasks.queries.reads")
+# The package had another place in the last release.
+queries = "tasks_app.domain.queries" if find_spec("tasks_app.domain.queries") else "tasks_app.domain.tasks.queries"
+reads = import_module(f"{queries}.reads")
 factories = import_module("tests.tasks_app.factories")
 query_costs = import_module("tests.support.domain.query_costs")
 tenant = factories.make_tenant()

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from tasks_app.shared.version import VERSION
+from tasks_app.contract.version import VERSION
 
 
 def main() -> None:

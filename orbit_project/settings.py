@@ -94,7 +94,7 @@ TEMPLATES = [
                 "django.contrib.auth.context_processors.auth",
                 "django.contrib.messages.context_processors.messages",
             ],
-            "builtins": ["tasks_app.admin.access.links"],
+            "builtins": ["tasks_app.admin.links"],
         },
     }
 ]

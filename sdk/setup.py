@@ -5,8 +5,8 @@ from runpy import run_path
 
 from setuptools import setup
 
-VERSION = run_path("orbit_sdk/shared/version.py")["VERSION"]
-describe = run_path("orbit_sdk/shared/publication.py")["package_description"]
+VERSION = run_path("orbit_sdk/contract/version.py")["VERSION"]
+describe = run_path("orbit_sdk/contract/publication.py")["package_description"]
 
 setup(
     long_description=describe(Path("README.md").read_text(encoding="utf-8"), "sdk/README.md", VERSION),

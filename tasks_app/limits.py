@@ -1,8 +1,8 @@
 """Orbit's fixed limits, which are part of the public contract. Tunable values are settings."""
 
 # ruff: noqa: F403, F405
-from tasks_app.shared import backoff, cron
-from tasks_app.shared.limits import *  # those that the SDK checks too
+from tasks_app.contract import backoff, cron
+from tasks_app.contract.limits import *  # those that the SDK checks too
 
 MS_PER_DAY = 86_400_000
 

@@ -13,7 +13,7 @@ import pytest
 from packaging.version import Version
 
 from orbit_sdk import __version__
-from tasks_app.shared.version import VERSION
+from tasks_app.contract.version import VERSION
 from tests.releases import archive
 from tests.support.server import ROOT
 from tools.dist import BUILD

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from orbit_project.config.traces import is_tracing_enabled, start_tracing_if_enabled
+from tasks_app.contract.version import VERSION
 from tasks_app.observability import tracing
-from tasks_app.shared.version import VERSION
 from tests.support.api import Api, task_request
 from tests.support.fixtures import RunningOrbit
 from tests.support.programs import program_source

@@ -16,7 +16,7 @@ EXEMPT = (
     "orbit_project/config/*",  # chooses the engine
     # These run on a project's own database.
     "orbit_project/serving/outboxes/*",
-    "tasks_app/shared/*",
+    "tasks_app/contract/*",
 )
 
 

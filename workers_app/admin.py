@@ -23,14 +23,14 @@ from tasks_app.admin.display import calls, columns
 from tasks_app.admin.forms.actions import AdminAction, Outcome
 from tasks_app.admin.lists import filters
 from tasks_app.admin.tenants import credentials
+from tasks_app.contract import celery_calls
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
-from tasks_app.domain.tasks.unknown.incidents import unknown_tasks
-from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
+from tasks_app.domain.unknown.incidents import unknown_tasks
+from tasks_app.domain.workflows.children import FLOW_HANDLER
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task
-from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED
 from workers_app.connected_workers import running_per_session, stranded, unresponsive_workers
 from workers_app.models import APP_VERSION_MARK, Versions, WorkerSession

@@ -12,9 +12,9 @@ import tasks_app.api.urls  # noqa: F401 - registers the converter `segment`
 from tasks_app.api.description.openapi import CURSOR, LIMIT, QUEUE_FILTER, Parameter, Returns, add_components, operation
 from tasks_app.api.description.schema_components.common import COUNT
 from tasks_app.api.endpoints import Endpoint
+from tasks_app.contract.declarations import Message, Omittable, length
 from tasks_app.instants import format_rfc3339, from_datetime
 from tasks_app.limits import REASON_LENGTH_MAX
-from tasks_app.shared.declarations import Message, Omittable, length
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, described, page, ref, response_object
 from workers_app import connected_workers, operators

@@ -7,7 +7,7 @@ class WorkersAppConfig(AppConfig):
     verbose_name = _("Workers")
 
     def ready(self) -> None:
-        from tasks_app.domain.tasks.queries.wait_reasons import register_worker_lookup
+        from tasks_app.domain.queries.wait_reasons import register_worker_lookup
         from tasks_app.domain.upkeep.observation import register_attention_kind
         from workers_app.connected_workers import connected_workers, unresponsive_workers
 

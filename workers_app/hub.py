@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.domain.tasks.claims import index_bookmarks
-from tasks_app.domain.tasks.submission import immediate_claim
-from tasks_app.domain.tasks.unknown.inquiries import undeclared
+from tasks_app.domain.core.claims import index_bookmarks
+from tasks_app.domain.core.submission import immediate_claim
+from tasks_app.domain.inquiries import undeclared
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tasks_app.databases.dialect import placeholders
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks.unknown.inquiries.asking import due_subjects
+from tasks_app.domain.inquiries.asking import due_subjects
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
 from tasks_app.errors import Unauthenticated
 from tasks_app.models import Queue

@@ -13,10 +13,10 @@ from django.db.models import F, QuerySet
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.attempts.attempts import release_in
-from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.records.rows import TaskRow, held_by_session
-from tasks_app.domain.tasks.submission.registry import handler_refs
+from tasks_app.domain.core.attempts.attempts import release_in
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.rows import TaskRow, held_by_session
+from tasks_app.domain.core.submission.registry import handler_refs
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, reload_principal
 from tasks_app.errors import NotFound

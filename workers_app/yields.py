@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 from django.conf import settings
 
-from tasks_app.domain.tasks.claims import yields
-from tasks_app.domain.tasks.claims.claims import ClaimRequest
-from tasks_app.domain.tasks.sweeps import sweeps
+from tasks_app.domain.core.claims import yields
+from tasks_app.domain.core.claims.claims import ClaimRequest
+from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.runtime.hints import Hint
 from tasks_app.runtime.overload import UNLOADED, Load

@@ -19,7 +19,7 @@ jobs:
         with:
           python-version-file: .python-version
       - name: Check that PUBLISHED_FROM names this repository
-        run: grep -Fx "PUBLISHED_FROM = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" sdk/orbit_sdk/shared/publication.py
+        run: grep -Fx "PUBLISHED_FROM = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" sdk/orbit_sdk/contract/publication.py
       - name: Build both packages
         run: |
           python -m pip install build twine

@@ -12,7 +12,7 @@ from tasks_app.api.description.openapi import Parameter, add_components
 from tasks_app.api.description.schema_components.common import (
     Reason,
 )
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Id,
     Message,
     between,

@@ -29,10 +29,10 @@ from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.description.schema_components.common import Empty
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses.envelope import RawJson
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import nullable, page, ref, response_object
 

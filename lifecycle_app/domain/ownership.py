@@ -13,11 +13,11 @@ from django.db.models.expressions import RawSQL
 
 from lifecycle_app.limits import RETIRE_AFTER_SECONDS
 from tasks_app import ids
+from tasks_app.contract.version import VERSION
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.unknown.inquiries.status import start_waiting_for_workers
+from tasks_app.domain.inquiries.status import start_waiting_for_workers
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.models import Node, NodeState
-from tasks_app.shared.version import VERSION
 
 _NODE_ID_LENGTH_MAX = 64
 

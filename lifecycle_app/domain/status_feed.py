@@ -18,8 +18,8 @@ from lifecycle_app.models import Notification
 from tasks_app import ids
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.queries import event_feed
-from tasks_app.domain.tasks.queries.event_feed import Place
+from tasks_app.domain.queries import event_feed
+from tasks_app.domain.queries.event_feed import Place
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import to_datetime
 from tasks_app.models import Event, EventHead

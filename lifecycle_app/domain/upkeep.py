@@ -17,9 +17,10 @@ from lifecycle_app.models import Notification, OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain import retention
+from tasks_app.domain.queries import feed_gaps
 from tasks_app.domain.reports.attention import COUNTED_MAX, AttentionSummary, Tenants, filter_by_tenants
-from tasks_app.domain.tasks.queries import feed_gaps
-from tasks_app.domain.upkeep import checks, observation, retention
+from tasks_app.domain.upkeep import checks, observation
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.instants import from_datetime
 from tasks_app.models import FeedEntryKind

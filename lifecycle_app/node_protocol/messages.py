@@ -17,8 +17,8 @@ from lifecycle_app import limits
 from lifecycle_app.node_protocol.frames import Frame, FrameRefused, FrameType, encode_frame
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.errors import InvalidArgument
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.wire.strict_json import JsonNode, parse_document, parse_leniently, storable
 
 PROTOCOL_VERSION = 2

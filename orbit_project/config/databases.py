@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from orbit_project.config.database_urls import OPTION_FILE_OPTIONS, TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
+from tasks_app.contract.publication import pip_argument
+from tasks_app.contract.version import VERSION
 from tasks_app.databases import time_limits
-from tasks_app.shared.publication import pip_argument
-from tasks_app.shared.version import VERSION
 
 CONNECT_SECONDS: Final = 5
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from orbit_project.config.setting_text import HIDDEN, InvalidValue, trimmed
 from orbit_project.config.setting_values import list_of
-from tasks_app.shared.logins import KEY, KEY_RULE
+from tasks_app.contract.logins import KEY, KEY_RULE
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from orbit_project.config.setting_text import (
     unquoted,
     without_password,
 )
-from tasks_app.shared.declarations import printable_fault
+from tasks_app.contract.declarations import printable_fault
 
 ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with an empty host)
 

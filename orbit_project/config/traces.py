@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from django.conf import settings
 from django.core.management import CommandError
 
+from tasks_app.contract.version import VERSION
 from tasks_app.observability import tracing
-from tasks_app.shared.version import VERSION
 
 _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 

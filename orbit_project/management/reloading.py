@@ -14,7 +14,7 @@ from collections.abc import Callable
 from django.db import OperationalError
 from django.utils import autoreload
 
-from tasks_app.shared.stop_signals import request_stop, stop_signals
+from tasks_app.contract.stop_signals import request_stop, stop_signals
 
 # The exit status with which the child asks to be restarted. It must equal Django's, because while an app cannot be
 # imported, Django's own `runserver` runs in place of the parent or the child.

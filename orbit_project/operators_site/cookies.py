@@ -16,7 +16,7 @@ from django.contrib.messages.storage.fallback import FallbackStorage
 from django.contrib.messages.storage.session import SessionStorage
 from django.http import HttpRequest, HttpResponse
 
-from tasks_app.shared import logins
+from tasks_app.contract import logins
 
 # A browser sends the cookies of a direct visit to paths under a proxy's prefix too, so those paths need other names.
 _PROXIED_NAME_PREFIX: Final = "orbit_"

@@ -17,8 +17,8 @@ from django.utils import timezone
 
 from orbit_project.operators_site.prefix import apply_prefix
 from tasks_app.admin.access.project_user import ProjectUser
+from tasks_app.contract import logins
 from tasks_app.domain.operators import project_users
-from tasks_app.shared import logins
 
 _ACCOUNT_VIEWS: Final = ("logout", "password_change", "password_change_done", "one-time-login")
 

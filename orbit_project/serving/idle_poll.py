@@ -10,8 +10,8 @@ from typing import Final
 
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.alerts.sending import next_alert_sql
-from tasks_app.domain.tasks.ordering.sequences import recheck_expected
-from tasks_app.domain.tasks.sweeps import sweeps
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.sequences.sequences import recheck_expected
 from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed

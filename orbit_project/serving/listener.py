@@ -17,6 +17,7 @@ from typing import Final
 from django.db import connections
 
 from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS, Configuration
+from tasks_app.contract.notifications import Subscription
 from tasks_app.databases.backend import Channel, backend_of
 from tasks_app.databases.pool import LISTENER_KEY, borrow_for
 from tasks_app.databases.transactions import DATABASE
@@ -24,7 +25,6 @@ from tasks_app.domain.limits.count_parts import NODE_SILENCE_SECONDS_MAX
 from tasks_app.observability import telemetry
 from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.first_start import first_start
-from tasks_app.shared.notifications import Subscription
 from workers_app.poll_pace import PollPace
 
 PROBE_SECONDS: Final = 3.0

@@ -12,22 +12,22 @@ from orbit_project.serving import idle_poll
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.domain.alerts.sending import Alerts
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.core.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
+from tasks_app.domain.core.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.core.sweeps.sweeper import Sweeper
 from tasks_app.domain.fairness import deferred
 from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.task_names import names_of
-from tasks_app.domain.tasks.sweeps import sweeps
-from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
-from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
-from tasks_app.domain.tasks.sweeps.sweeper import Sweeper
-from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tasks_app.domain.retention import Retention
 from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
-from tasks_app.domain.upkeep.retention import Retention
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
+from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.observability import telemetry
 from tasks_app.observability.task_metrics import recorder
 from tasks_app.runtime.overload import UNLOADED, Load

@@ -28,11 +28,11 @@ from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
 from orbit_project.serving.sockets.daphne_server import AsgiApplication, OrbitServer
 from orbit_project.serving.sockets.event_loop import SOCKETS
+from tasks_app.contract.stop_signals import on_stop_signal
 from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
-from tasks_app.shared.stop_signals import on_stop_signal
 from workers_app.hint_relay import HintRelay
 from workers_app.telemetry import measure_pools, register_pool
 

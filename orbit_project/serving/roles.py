@@ -36,7 +36,7 @@ from orbit_project.serving.subscriptions.subscribers import Subscribers
 from tasks_app import limits
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.transactions import DATABASE
-from tasks_app.domain.tasks.claims import index_bookmarks
+from tasks_app.domain.core.claims import index_bookmarks
 from tasks_app.domain.tenants.credentials import owner_of
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all

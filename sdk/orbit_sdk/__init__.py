@@ -3,7 +3,7 @@
 Throughout the SDK, a larger priority value is more urgent.
 """
 
-from orbit_sdk.shared.version import VERSION as __version__
+from orbit_sdk.contract.version import VERSION as __version__
 lazy from orbit_sdk.app import App, Config, Priority, QueueConfig, TaskHandle, chain, chord, group
 lazy from orbit_sdk.client.asynchronous import AsyncOrbitClient
 lazy from orbit_sdk.client.blocking import OrbitClient

@@ -2,7 +2,7 @@
 
 from enum import StrEnum
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 
 
 class TaskState(StrEnum):

@@ -21,7 +21,6 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
-from tasks_app.admin.access.links import may_view
 from tasks_app.admin.access.tenant_scope import application_ids, filter_by_tenant, has_one_namespace
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import error_messages
@@ -38,6 +37,7 @@ from tasks_app.admin.forms.actions import (
     operator_of_request,
     with_list_filters,
 )
+from tasks_app.admin.links import may_view
 from tasks_app.admin.lists.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
 from tasks_app.admin.lists.search import SearchMixin
 from tasks_app.databases.index_hints import PRIMARY

@@ -31,12 +31,12 @@ from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.requests.query import Query, parse_query, require_id, require_name
 from tasks_app.api.responses import envelope
 from tasks_app.api.responses.errors import JSON, refuse
+from tasks_app.contract.declarations import Message
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import ActorKind
 from tasks_app.rules.submission_request import check_idempotency_key
-from tasks_app.shared.declarations import Message
 from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.strict_json import JsonNode, parse_document
 

@@ -15,16 +15,16 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import REGISTRY, Collector, CollectorRegistry
 
 from tasks_app.api.responses.errors import STATUS
+from tasks_app.contract.version import VERSION
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import DATABASE
-from tasks_app.domain.tasks.claims.claims import EmptyReason
+from tasks_app.domain.core.claims.claims import EmptyReason
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import FiringStatus
 from tasks_app.observability import telemetry
 from tasks_app.observability.task_metrics import QUEUE_LABELS
-from tasks_app.shared.version import VERSION
 
 
 class ObservationCollector(Collector):

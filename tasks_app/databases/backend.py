@@ -11,8 +11,8 @@ from typing import cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from tasks_app.contract.notifications import Subscription
 from tasks_app.databases.dialect import Dialect, Rows
-from tasks_app.shared.notifications import Subscription
 
 ErrorCode = int | str  # an error number or an SQLSTATE
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Final, NamedTuple
 
+from tasks_app.contract.bookmarks import Bookmarks
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, reading
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.shared.bookmarks import Bookmarks
 
 FULL_READ_RATIO: Final = 100  # If reading a whole range took 1 second, the next such read is due 100 seconds later.
 # A row becomes visible only at its commit, some time after the time that it records. These are the usual and the

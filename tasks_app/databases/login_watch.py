@@ -8,10 +8,10 @@ from contextlib import closing
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.utils import ConnectionHandler
 
+from tasks_app.contract.driver_errors import REFUSED_LOGIN_SECONDS_MAX, refuses_login
 from tasks_app.databases.pool import POOL_SETTING
 from tasks_app.databases.pooled_wrapper import login_refused
 from tasks_app.observability.database_messages import safe_message
-from tasks_app.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX, refuses_login
 
 PAUSE_SECONDS = 2.0
 

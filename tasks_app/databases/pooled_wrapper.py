@@ -15,10 +15,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.dispatch import Signal
 
+from tasks_app.contract.driver_errors import refuses_login
 from tasks_app.databases.pool import POOL_SETTING, ConnectionPool, Loan, Session, borrower
 from tasks_app.databases.pooled_cursor import PooledCursor
 from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS
-from tasks_app.shared.driver_errors import refuses_login
 
 login_refused = Signal()
 

@@ -13,7 +13,7 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.plans import plans, sources
-from tasks_app.domain.tasks.queries import wait_reasons
+from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import FailedPrecondition

@@ -14,21 +14,36 @@ from typing import Annotated, Final
 from msgspec import Raw
 
 from tasks_app import limits
+from tasks_app.contract.declarations import (
+    Id,
+    Message,
+    Omittable,
+    between,
+    count,
+    printable,
+    size,
+)
+from tasks_app.contract.decoding import text_of
+from tasks_app.contract.outbox import too_old
+from tasks_app.contract.outbox.commands import CANCELS_MAX
+from tasks_app.contract.outbox.rows import CANCEL_REFUSED, Answer, Position, Status
+from tasks_app.contract.outbox.sequences import sequence_key_in
+from tasks_app.contract.outbox.tree_cancels import CancelAnswer, CancelRequest
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import run_idempotent_transaction
 from tasks_app.domain import deletion
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel, clock_correction
+from tasks_app.domain.controls import relayed_cancels
+from tasks_app.domain.core.records import references
+from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission.outbox_requests import plan_task_of, read_stored_task
+from tasks_app.domain.core.submission.values import Submission
 from tasks_app.domain.plans import editing, positions
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, StandingCancel, clock_correction
-from tasks_app.domain.tasks.controls import relayed_cancels
-from tasks_app.domain.tasks.records import references
-from tasks_app.domain.tasks.submission import batches
-from tasks_app.domain.tasks.submission.outbox_requests import plan_task_of, read_stored_task
-from tasks_app.domain.tasks.submission.values import Submission
-from tasks_app.domain.tasks.workflows import signals
-from tasks_app.domain.tasks.workflows.trees import cancel_task
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows import signals
+from tasks_app.domain.workflows.trees import cancel_task
 from tasks_app.errors import (
     AlreadyExists,
     IdempotencyConflict,
@@ -39,21 +54,6 @@ from tasks_app.errors import (
 )
 from tasks_app.models import Task
 from tasks_app.rules.submission_request import check_idempotency_key, digest
-from tasks_app.shared.declarations import (
-    Id,
-    Message,
-    Omittable,
-    between,
-    count,
-    printable,
-    size,
-)
-from tasks_app.shared.decoding import text_of
-from tasks_app.shared.outbox import too_old
-from tasks_app.shared.outbox.commands import CANCELS_MAX
-from tasks_app.shared.outbox.rows import CANCEL_REFUSED, Answer, Position, Status
-from tasks_app.shared.outbox.sequences import sequence_key_in
-from tasks_app.shared.outbox.tree_cancels import CancelAnswer, CancelRequest
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.strict_json import JsonNode, parse_document

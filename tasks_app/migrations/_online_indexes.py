@@ -5,8 +5,8 @@ from typing import Any
 from django.db import migrations
 from django.db.migrations.state import ProjectState
 
+from tasks_app.contract.online_indexes import OnlineIndexes
 from tasks_app.databases.postgresql.schema_indexes import CONDITIONS
-from tasks_app.shared.online_indexes import OnlineIndexes
 
 
 class AddIndexOnline(migrations.AddIndex):

@@ -2,9 +2,9 @@
 
 from django.db import models
 
+from tasks_app.contract.endings import EndingKind
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField
 from tasks_app.models.constraints import at_least, exactly_when, is_member, not_empty
-from tasks_app.shared.endings import EndingKind
 from tasks_app.states import FINAL_STATES, TaskState
 
 

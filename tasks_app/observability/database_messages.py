@@ -6,7 +6,7 @@ its code says that it is about the server, the connection or the schema. No driv
 
 from typing import Final
 
-from tasks_app.shared.driver_errors import code_of
+from tasks_app.contract.driver_errors import code_of
 
 WITHHELD: Final = "the message may quote data, so it is not logged"
 

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import httpcore2
 
+from tasks_app.contract.version import VERSION
 from tasks_app.outbound.name_lookup import addresses_of
-from tasks_app.shared.version import VERSION
 
 USER_AGENT: Final = f"orbit/{VERSION}"
 RETRY_AFTER_SECONDS_MAX: Final = 3600

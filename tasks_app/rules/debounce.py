@@ -5,8 +5,8 @@ Each call replaces its debounce group's waiting task and restarts the wait, unti
 
 from typing import NamedTuple
 
+from tasks_app.contract.task_fields import Debounce as Debounce
 from tasks_app.instants import US_PER_MS
-from tasks_app.shared.task_fields import Debounce as Debounce
 
 
 class OpenGroup(NamedTuple):

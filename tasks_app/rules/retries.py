@@ -6,8 +6,8 @@ from typing import Final, Self
 from msgspec.structs import astuple
 
 from tasks_app import limits
+from tasks_app.contract.task_fields import Retry
 from tasks_app.instants import US_PER_MS
-from tasks_app.shared.task_fields import Retry
 from tasks_app.states import RetryMode
 
 

@@ -16,13 +16,8 @@ from typing import Annotated, Any, Final
 from msgspec.structs import asdict, replace
 
 from tasks_app import limits
-from tasks_app.errors import InvalidArgument, OrbitError
-from tasks_app.ids import NO_ID
-from tasks_app.instants import US_PER_MS, parse_rfc3339
-from tasks_app.rules.debounce import OpenGroup, due_at
-from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.shared import call_digests
-from tasks_app.shared.declarations import (
+from tasks_app.contract import call_digests
+from tasks_app.contract.declarations import (
     Fault,
     Message,
     between,
@@ -31,10 +26,15 @@ from tasks_app.shared.declarations import (
     form,
     value_faults,
 )
-from tasks_app.shared.decoding import text_of
-from tasks_app.shared.outbox.rows import remaining_wait_ms
-from tasks_app.shared.task_fields import CONTINUE as CONTINUE
-from tasks_app.shared.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
+from tasks_app.contract.decoding import text_of
+from tasks_app.contract.outbox.rows import remaining_wait_ms
+from tasks_app.contract.task_fields import CONTINUE as CONTINUE
+from tasks_app.contract.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
+from tasks_app.errors import InvalidArgument, OrbitError
+from tasks_app.ids import NO_ID
+from tasks_app.instants import US_PER_MS, parse_rfc3339
+from tasks_app.rules.debounce import OpenGroup, due_at
+from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import Policy
 from tasks_app.wire.json_fields import error_of, read_structure
 from tasks_app.wire.strict_json import JsonNode, canonical, canonical_of_plain, parse_document

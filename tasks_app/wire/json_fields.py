@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
+from tasks_app.contract.declarations import Fault, Message, value_faults
+from tasks_app.contract.decoding import Malformed, decode
 from tasks_app.errors import Detail, InvalidArgument, PayloadTooLarge
-from tasks_app.shared.declarations import Fault, Message, value_faults
-from tasks_app.shared.decoding import Malformed, decode
 from tasks_app.wire.strict_json import JsonNode
 
 

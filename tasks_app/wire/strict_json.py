@@ -13,10 +13,10 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final, NoReturn
 
+from tasks_app.contract.declarations import child_path as child_path
+from tasks_app.contract.declarations import quote_key
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
-from tasks_app.shared.declarations import child_path as child_path
-from tasks_app.shared.declarations import quote_key
 
 # A number is stored as its text after this marker, which needs no object per number. No string can begin with the
 # marker, because lone surrogates are rejected.

@@ -9,9 +9,9 @@ from django.contrib.auth.models import Group, User
 
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.forms.actions import ReasonForm
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
 from tasks_app.models import Credential, Task
 from tests.admin.world import BOSS, CASES, GROUPS, World, actions, address, detail, form_of, send, task, text

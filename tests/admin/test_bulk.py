@@ -8,8 +8,8 @@ from django.db import OperationalError
 from django.test import Client
 
 from tasks_app.admin.task_actions import bulk_selection
+from tasks_app.domain.controls import bulk_replay, replays
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tasks_app.states import REPLAYABLE

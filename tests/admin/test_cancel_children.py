@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import pytest
 from django.test import Client
 
-from tasks_app.domain.tasks.workflows import descendants
+from tasks_app.domain.workflows import descendants
 from tasks_app.models import Task
 from tasks_app.states import TaskState
 from tests.admin.world import World, address, detail, send, task, text

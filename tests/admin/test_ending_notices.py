@@ -3,8 +3,8 @@
 import pytest
 
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
+from tasks_app.domain.core.attempts import task_errors
 from tasks_app.domain.recovery import recovery
-from tasks_app.domain.tasks.attempts import task_errors
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.admin.world import TASKS, detail, send, task, text

@@ -3,7 +3,7 @@
 import pytest
 from django.test import Client
 
-from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
+from tasks_app.domain.workflows.children import FLOW_HANDLER
 from tasks_app.states import TaskState
 from tests.admin.world import World, send, task
 from tests.tasks_app import factories as f

@@ -4,11 +4,11 @@ import pytest
 from django.test import Client
 
 from tasks_app.admin.dashboard.getting_started import ChecklistItem
+from tasks_app.contract.version import VERSION
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import DERIVED_NAME, revoke_credential
 from tasks_app.models import Credential, EventHead, Handler
-from tasks_app.shared.version import VERSION
 from tests.admin.world import START, World, detail, text
 from tests.support.admin.operators import tied
 from tests.support.admin.setup_forms import add, owners
@@ -92,5 +92,5 @@ def test_a_django_project_is_told_to_send_a_task_from_its_code(world: World, adm
 
 def test_the_sdk_is_installed_by_name_only_if_it_is_published(world: World, administrator, monkeypatch):
     for repository, argument in {"": "/path/to/orbit/sdk", "https://example.com/o": f"orbit-sdk=={VERSION}"}.items():
-        monkeypatch.setattr("tasks_app.shared.publication.PUBLISHED_FROM", repository)
+        monkeypatch.setattr("tasks_app.contract.publication.PUBLISHED_FROM", repository)
         assert f"pip install {argument}\n" in "".join(code for step in steps(administrator) for code in step.code)

@@ -5,9 +5,9 @@ import re
 from django.test import Client
 
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
-from tasks_app.domain.tasks.records.rows import lock
-from tasks_app.domain.tasks.unknown.inquiries import late_results
+from tasks_app.domain.core.records.inquiry_rows import open_inquiry
+from tasks_app.domain.core.records.rows import lock
+from tasks_app.domain.inquiries import late_results
 from tasks_app.models import Inquiry
 from tasks_app.rules.endings import Report
 from tasks_app.states import Finding, InquiryKind

@@ -19,8 +19,8 @@ from tasks_app import models
 from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import json_viewer
 from tasks_app.admin.task_actions import correct_step_action
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.plans.firing import fire_due
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
 from tasks_app.rules.attempt_items import StepEvent
 from tests.admin.world import START, TASKS, World, address, detail, form_of, pages, send, task, text, url

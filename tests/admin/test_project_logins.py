@@ -17,9 +17,9 @@ from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.login_keys import LoginKey
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.lists.paging import SEARCH_MODE
+from tasks_app.contract.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign
 from tasks_app.ids import new_id
 from tasks_app.models import Application, AuditEntry, BulkOperation, Task
-from tasks_app.shared.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign
 from tests.admin.world import (
     BOSS,
     CASES,

@@ -6,9 +6,9 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.ready_reasons import explain_ready
 from tasks_app.domain.reports import holds
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.queries.ready_reasons import explain_ready
 from tasks_app.domain.tenants import handlers, queue_holds
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Hold

@@ -1,6 +1,6 @@
 """The admin site finds and shows a task by the ID of its Django result."""
 
-from tasks_app.domain.tasks.records.references import reference_of
+from tasks_app.domain.core.records.references import reference_of
 from tests.admin.world import TASKS, World
 from tests.support.admin.lists import found
 from tests.tasks_app.factories import submit

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from orbit_sdk.testing import run_handler
-from tasks_app.domain.tasks.workflows import step_records
-from tasks_app.domain.tasks.workflows.inheritance import Records
+from tasks_app.domain.workflows import step_records
+from tasks_app.domain.workflows.inheritance import Records
 from tasks_app.models import Step
 from tasks_app.rules.endings import Report
 from tests.admin.world import detail, send, task, text

@@ -8,9 +8,9 @@ from django.test import Client
 
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.workflows import steps
-from tasks_app.domain.tasks.workflows.inheritance import Edits, SignalCorrection
+from tasks_app.domain.controls import replays
+from tasks_app.domain.workflows import steps
+from tasks_app.domain.workflows.inheritance import Edits, SignalCorrection
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import PAYLOAD_BYTES_MAX, SIGNAL_PAYLOAD_BYTES_MAX
 from tasks_app.models import AuditEntry, Step, Task

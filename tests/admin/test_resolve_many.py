@@ -9,7 +9,7 @@ from django.test import Client
 from tasks_app.admin.task_actions import resolve_selection
 from tasks_app.admin.tasks import unknown_outcomes
 from tasks_app.admin.tasks.task_list import TaskList
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.models import AuditEntry, BulkOperation, Inquiry, Task
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy

@@ -17,10 +17,10 @@ from tasks_app.admin.display import columns
 from tasks_app.admin.lists import paging, search
 from tasks_app.admin.tasks import task_search
 from tasks_app.admin.tasks.task_admin import TaskAdmin
+from tasks_app.contract.generated_keys import new_outbox_key
 from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import AuditEntry, Credential, IdempotencyRecord, Task
-from tasks_app.shared.generated_keys import new_outbox_key
 from tests.admin.world import TASKS, World, send, text, url
 from tests.support.admin.lists import found, ids_of, listed
 from tests.tasks_app.factories import cancel, make_tenant, now, submit

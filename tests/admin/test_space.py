@@ -15,11 +15,11 @@ from django.test.utils import CaptureQueriesContext
 from orbit_project.config.login_keys import LoginKey
 from tasks_app import models
 from tasks_app.admin.dashboard import space
+from tasks_app.contract.logins import HEADER, Login, Request, Role, sign
 from tasks_app.databases.backend import Size, backend_of
+from tasks_app.domain.retention.kind import US_PER_DAY
 from tasks_app.domain.upkeep import observation
-from tasks_app.domain.upkeep.retention.kind import US_PER_DAY
 from tasks_app.ids import new_id
-from tasks_app.shared.logins import HEADER, Login, Request, Role, sign
 from tests.admin.world import START, World, text, url
 from tests.support import engine
 from tests.support.admin.operators import tied

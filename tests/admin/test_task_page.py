@@ -23,9 +23,9 @@ from tasks_app.admin.display import json_viewer
 from tasks_app.admin.tasks import reasons, timeline
 from tasks_app.admin.tasks.task_summary import document_address
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.workflows.inheritance import Edits, SignalCorrection
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.attempts import logs
+from tasks_app.domain.workflows.inheritance import Edits, SignalCorrection
 from tasks_app.instants import to_datetime
 from tasks_app.models import Event, IdempotencyRecord, OperatorTenant, Step, Task
 from tasks_app.rules.attempt_items import StepEvent

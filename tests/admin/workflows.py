@@ -7,7 +7,7 @@ from datetime import timedelta, timezone
 from typing import Any
 
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.workflows import children
 from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Child, Step, Task

@@ -15,11 +15,11 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display import key_links
 from tasks_app.admin.forms.actions import AdminAction
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants import handlers, queue_keys
 from tasks_app.domain.webhooks import webhooks
 from tasks_app.domain.webhooks.webhooks import Subscription

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.core.attempts import attempts
 from tasks_app.models import Task
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy

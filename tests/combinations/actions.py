@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.worker.outcomes import lost
 from tasks_app.domain.operators import bulk_runner
-from tasks_app.domain.upkeep.retention import Retention
+from tasks_app.domain.retention import Retention
 from tasks_app.models import Attempt
 from tests.combinations import options
 from tests.combinations.installation import LEASE_SECONDS, PROJECT_DATABASE, RETENTION_DAYS

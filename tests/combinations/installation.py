@@ -30,8 +30,8 @@ from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Response
 from tasks_app.databases import transactions
-from tasks_app.domain.tasks.sweeps import sweeps
-from tasks_app.domain.tasks.sweeps.selection import BatchSelector
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.core.sweeps.selection import BatchSelector
 from tests.combinations import tenants
 from tests.support.fixtures import empty_tables
 
@@ -44,26 +44,26 @@ RETENTION_DAYS = 2
 # A run has one size for all of these, so that a few tasks reach the edges of batches.
 BATCH_SIZES = (
     # module, constant, multiple of the size
-    ("tasks_app.domain.tasks.controls.bulk_actions", "TRANSACTION_TASKS_MAX", 1),
-    ("tasks_app.domain.tasks.controls.bulk_cancellation", "PAGE_TASKS_MAX", 2),
-    ("tasks_app.domain.tasks.workflows.trees", "BATCH_TASKS_MAX", 1),
+    ("tasks_app.domain.controls.bulk_actions", "TRANSACTION_TASKS_MAX", 1),
+    ("tasks_app.domain.controls.bulk_cancellation", "PAGE_TASKS_MAX", 2),
+    ("tasks_app.domain.workflows.trees", "BATCH_TASKS_MAX", 1),
     ("tasks_app.domain.operators.bulk", "BATCH_MAX", 2),
-    ("tasks_app.domain.tasks.sweeps.selection", "BATCH", 2),
-    ("orbit_sdk.shared.outbox.commands", "CANCELS_MAX", 2),
-    ("orbit_sdk.shared.outbox.commands", "COMMANDS_PER_ROUND", 1),
-    ("orbit_sdk.shared.endings", "ENDINGS_MAX", 2),
+    ("tasks_app.domain.core.sweeps.selection", "BATCH", 2),
+    ("orbit_sdk.contract.outbox.commands", "CANCELS_MAX", 2),
+    ("orbit_sdk.contract.outbox.commands", "COMMANDS_PER_ROUND", 1),
+    ("orbit_sdk.contract.endings", "ENDINGS_MAX", 2),
 )
 # With the smallest batches, these time limits are always over, and otherwise never.
 TIME_LIMITS = (
     "tasks_app.api.views.cancel_views.WORK_SECONDS",
-    "tasks_app.domain.tasks.controls.relayed_cancels.WORK_SECONDS",
+    "tasks_app.domain.controls.relayed_cancels.WORK_SECONDS",
 )
 # With these values, neither the machine's speed nor chance changes a run.
 STEADY_VALUES = {
     "tasks_app.databases.work_clock.WorkClock.seconds": lambda clock: 0.0,  # It sizes the batches of retention.
     "tasks_app.api.views.unknown_views.WORK_SECONDS": 3600,
     "tasks_app.domain.operators.bulk_runner.STEP_SECONDS": 3600,
-    "tasks_app.domain.tasks.workflows.children.HINT_BATCH_SECONDS": 0,
+    "tasks_app.domain.workflows.children.HINT_BATCH_SECONDS": 0,
     "tasks_app.limits.RETRY_JITTER_RATIO": 0,
 }
 

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 
 from django.utils import timezone
 
+from orbit_sdk.contract.worker_frames import Answer, encode
 from orbit_sdk.encoding.jsoncodec import decode
-from orbit_sdk.shared.worker_frames import Answer, encode
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Fail, Report, lost
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
@@ -25,8 +25,8 @@ from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
 from tasks_app import ids
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.tenants import credentials
 from tasks_app.instants import process_now_us
 from tasks_app.rules.attempt_items import Starter

@@ -14,12 +14,12 @@ from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.worker.handling.handlers import Handlers
-from tasks_app.domain.tasks.sweeps import sweeps
-from tasks_app.domain.tasks.sweeps.key_rechecks import recheck_resource_keys
-from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
-from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.core.sweeps.key_rechecks import recheck_resource_keys
+from tasks_app.domain.core.sweeps.sequence_rechecks import recheck_sequences
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.workflows.children import ParentWaker
 from tests.combinations import options, project, rules
 from tests.combinations.history import History
 from tests.combinations.installation import URL

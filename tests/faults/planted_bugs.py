@@ -18,7 +18,6 @@ from pathlib import Path
 
 from tests.support.server import ROOT
 
-TASKS = "tasks_app/domain/tasks"
 KEY_GATES = "tasks_app/domain/limits/key_gates.py"
 SECONDS_MAX = 600
 MINUTES, PATIENCE = "1", "20"
@@ -47,7 +46,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "fencing tokens do not rise",
                 "tokens do not rise",
-                f"{TASKS}/claims/reservation.py",
+                "tasks_app/domain/core/claims/reservation.py",
                 "task.fencing_token + 1",
                 "1",
             ),
@@ -61,42 +60,42 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "what has ended can be canceled",
                 "a cancellation was answered with 500",
-                f"{TASKS}/cancels/cancellation.py",
+                "tasks_app/domain/cancels/cancellation.py",
                 "CANCELABLE: Final = UNFINISHED",
                 "CANCELABLE: Final = frozenset(TaskState)",
             ),
             Bug(
                 "a delay is forgotten",
                 "before its time",
-                f"{TASKS}/submission/admission.py",
+                "tasks_app/domain/core/submission/admission.py",
                 "state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED",
                 "state=TaskState.READY",
             ),
             Bug(
                 "an acceptance is not audited",
                 "audit entries of its acceptance",
-                f"{TASKS}/submission/inserts.py",
+                "tasks_app/domain/core/submission/inserts.py",
                 '        insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),\n',
                 "",
             ),
             Bug(
                 "a task is shown to every tenant",
                 "another tenant's look",
-                f"{TASKS}/queries/reads.py",
+                "tasks_app/domain/queries/reads.py",
                 '"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"',
                 '"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND %s IS NOT NULL"',
             ),
             Bug(
                 "the feed shows the newest event first",
                 "too late",
-                f"{TASKS}/queries/event_feed.py",
+                "tasks_app/domain/queries/event_feed.py",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))\n",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))[::-1]\n",
             ),
             Bug(
                 "a reservation that comes back keeps its permit",
                 "counters",
-                f"{TASKS}/ledger/transitions.py",
+                "tasks_app/domain/core/ledger/transitions.py",
                 "running = (to in LEASED) - (before in LEASED)\n        if unfinished",
                 "running = (to in LEASED) - (before in LEASED and to is not TaskState.READY)\n        if unfinished",
             ),
@@ -108,14 +107,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "anybody's report ends the running attempt",
                 "running attempts",
-                f"{TASKS}/records/rows.py",
+                "tasks_app/domain/core/records/rows.py",
                 "return self.attempt_id == ref.attempt_id and self.fencing_token == ref.fencing_token",
                 "return True",
             ),
             Bug(
                 "work begins after its deadline",
                 "began after the deadline",
-                f"{TASKS}/claims/reservation.py",
+                "tasks_app/domain/core/claims/reservation.py",
                 "if task.is_past_deadline(ledger.tx.now_us):",
                 "if task.is_past_deadline(0):",
             ),
@@ -129,14 +128,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "an expired task stays in the count",
                 "counters",
-                f"{TASKS}/ledger/transitions.py",
+                "tasks_app/domain/core/ledger/transitions.py",
                 "-1 if to in FINAL_STATES else 0",
                 "-1 if to in FINAL_STATES and to != 'EXPIRED' else 0",
             ),
             Bug(
                 "the feed is not asked whose events they are",
                 "showed [1-9]",
-                f"{TASKS}/queries/event_feed.py",
+                "tasks_app/domain/queries/event_feed.py",
                 "filter(namespace_id=principal.namespace_id, position__gt=place.position)",
                 "filter(position__gt=place.position)",
             ),
@@ -148,7 +147,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a lease is shorter than was promised",
                 "lost its lease after",
-                f"{TASKS}/attempts/renewing.py",
+                "tasks_app/domain/core/attempts/renewing.py",
                 "end = now_us + settings.ORBIT.lease_ms * US_PER_MS",
                 "end = now_us + settings.ORBIT.lease_ms * US_PER_MS // 3",
             ),
@@ -173,7 +172,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "{column} + %s <= max_{column})",
                 "{column} + %s <= max_{column} + 1)",
                 (
-                    f"{TASKS}/claims/capacity.py",
+                    "tasks_app/domain/core/claims/capacity.py",
                     "queue.after(ledger.running_change(limits.queue_id))",
                     "queue.after(ledger.running_change(limits.queue_id) - 1)",
                 ),
@@ -181,14 +180,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a retry leaves no event",
                 "has events of revisions",
-                f"{TASKS}/ledger/transitions.py",
+                "tasks_app/domain/core/ledger/transitions.py",
                 "        self._events.append(",
                 "        (self._events if event is not EventType.RETRY_SCHEDULED else []).append(",
             ),
             Bug(
                 "the feed keeps the newest event back",
                 "kept back [1-9]",
-                f"{TASKS}/queries/event_feed.py",
+                "tasks_app/domain/queries/event_feed.py",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))\n",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))[:-1]\n",
             ),
@@ -200,14 +199,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a reservation that ran out is left to its worker",
                 "are still RESERVED",
-                f"{TASKS}/sweeps/sweeps.py",
+                "tasks_app/domain/core/sweeps/sweeps.py",
                 'LEASE_LOST")\n        ledger.move(row, TaskState.READY)\n',
                 'LEASE_LOST")\n        return False\n',
             ),
             Bug(
                 "a task that was tried before never comes due",
                 "are still SCHEDULED",
-                f"{TASKS}/sweeps/sweeps.py",
+                "tasks_app/domain/core/sweeps/sweeps.py",
                 "if row.state is TaskState.SCHEDULED and row.available_at <= now:",
                 "if row.state is TaskState.SCHEDULED and row.available_at <= now and not row.attempts:",
             ),
@@ -226,12 +225,12 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a claim changes rows by their ids alone",
                 "running attempts|attempts counted|without a committed start|fault of its own",
-                f"{TASKS}/claims/reservation.py",
+                "tasks_app/domain/core/claims/reservation.py",
                 "for line, count in wanted]\n",
                 "for line, count in wanted]\n"
                 '    locks = [(sql.replace(" FOR UPDATE SKIP LOCKED", ""), params) for sql, params in locks]\n',
                 (
-                    f"{TASKS}/ledger/statements.py",
+                    "tasks_app/domain/core/ledger/statements.py",
                     " AND state = {state} AND fencing_token = {token}",
                     " AND {state} IS NOT NULL AND {token} IS NOT NULL",
                 ),
@@ -244,10 +243,10 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a task that must not be repeated starts before its slot is free",
                 "running that are not safe to repeat",
-                f"{TASKS}/claims/reservation.py",
+                "tasks_app/domain/core/claims/reservation.py",
                 "if task.retry_mode != RetryMode.SAFE:",
                 "if False:",
-                (f"{TASKS}/claims/reservation.py", "return can_survive_loss(task) and not", "return not"),
+                ("tasks_app/domain/core/claims/reservation.py", "return can_survive_loss(task) and not", "return not"),
             ),
         ],
     ),
@@ -269,7 +268,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "the next attempt is not told what was done",
                 "its work was done [2-9]+ times|failed with",
-                f"{TASKS}/workflows/steps.py",
+                "tasks_app/domain/workflows/steps.py",
                 "    found: dict[str, tuple",
                 "    return {}\n    found: dict[str, tuple",
             ),
@@ -293,7 +292,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a claim whose COMMIT was lost is taken for a claim",
                 "without a committed start",
-                f"{TASKS}/claims/claims.py",
+                "tasks_app/domain/core/claims/claims.py",
                 " if offer.task.attempt_id in present)",
                 ")",
             ),
@@ -305,11 +304,11 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a submit of unknown outcome is told as refused",
                 "told REJECTED, but a task exists",
-                f"{TASKS}/submission/batches.py",
+                "tasks_app/domain/core/submission/batches.py",
                 "Verdict.UNKNOWN if isinstance(outcome, Unavailable) else Verdict.REJECTED",
                 "Verdict.REJECTED",
                 (
-                    f"{TASKS}/submission/submission.py",
+                    "tasks_app/domain/core/submission/submission.py",
                     "= _resolve_unknown_commit(principal, candidates)",
                     "= [Unavailable()]",
                 ),
@@ -322,7 +321,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a known key is a conflict",
                 "told REJECTED, but a task exists|other content was answered with",
-                f"{TASKS}/submission/duplicates.py",
+                "tasks_app/domain/core/submission/duplicates.py",
                 "if bytes(record.digest) != digest:",
                 "if bytes(record.digest) == digest:",
             ),
@@ -388,7 +387,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a burst ends when its task is due",
                 "did not replace",
-                f"{TASKS}/submission/debounce_groups.py",
+                "tasks_app/domain/merging/debounce_groups.py",
                 "task.state in NOT_STARTED and",
                 "task.state is TaskState.SCHEDULED and",
             ),
@@ -412,14 +411,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a unique key is free while its task runs",
                 "both unfinished with one unique key",
-                f"{TASKS}/submission/unique_keys.py",
+                "tasks_app/domain/merging/unique_keys.py",
                 "holds_key=state in UNFINISHED",
                 'holds_key=state in UNFINISHED and state != "RUNNING"',
             ),
             Bug(
                 "a failed task keeps its unique key",
                 "had ended before the call",
-                f"{TASKS}/submission/unique_keys.py",
+                "tasks_app/domain/merging/unique_keys.py",
                 "holds_key=state in",
                 'holds_key=state == "FAILED" or state in',
             ),
@@ -438,7 +437,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "NotDone counts without the waiting time",
                 r"charge\S+ happened [2-9] times",
-                f"{TASKS}/unknown/inquiries/answering.py",
+                "tasks_app/domain/inquiries/answering.py",
                 "if began_at < inquiry.conclusive_at:",
                 "if False:",
             ),
@@ -469,14 +468,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "the relay ignores sequences",
                 "ran before the earlier",
-                "sdk/orbit_sdk/shared/outbox/sequences.py",
+                "sdk/orbit_sdk/contract/outbox/sequences.py",
                 "if not self._digests:",
                 "if True:",
             ),
             Bug(
                 "a failure does not halt its sequence",
                 r"scan \S+ overlapped",
-                f"{TASKS}/ledger/transitions.py",
+                "tasks_app/domain/core/ledger/transitions.py",
                 "leaves=not halts_sequence",
                 "leaves=True",
             ),

@@ -12,7 +12,7 @@ from orbit_project.serving.subscriptions.subscription import Subscription
 from orbit_sdk import OrbitClient
 from tasks_app import ids
 from tasks_app.api.requests.feed_cursors import feed_cursor
-from tasks_app.domain.tasks.queries.event_feed import Place
+from tasks_app.domain.queries.event_feed import Place
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tests.lifecycle_app.site import Site, make_site

@@ -7,7 +7,8 @@ import pytest
 
 from lifecycle_app.models import Notification, ReportReceipt, WeeklyUsage
 from tasks_app import ids
-from tasks_app.domain.upkeep import checks, retention
+from tasks_app.domain import retention
+from tasks_app.domain.upkeep import checks
 from tests.tasks_app.factories import make_tenant, now
 
 pytestmark = pytest.mark.usefixtures("database")

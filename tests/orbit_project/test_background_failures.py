@@ -15,7 +15,7 @@ os.environ["DJANGO_SETTINGS_MODULE"] = "orbit_project.settings"
 django.setup()
 from django.core.management import call_command
 from orbit_project.serving import node
-from tasks_app.domain.tasks.sweeps import sweeps
+from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.runtime import watchdog
 
 def hang(load):

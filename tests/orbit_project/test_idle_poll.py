@@ -11,9 +11,9 @@ from orbit_project.serving import idle_poll
 from orbit_project.serving.idle_poll import idle_loops
 from orbit_project.serving.maintenance import loops
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.core.sweeps.selection import BatchSelector
 from tasks_app.domain.plans import plans
-from tasks_app.domain.tasks.sweeps import sweeps
-from tasks_app.domain.tasks.sweeps.selection import BatchSelector
 from tasks_app.domain.upkeep.observation import observe_if_due
 from tasks_app.models import BulkOperation, FairnessKey, Observation, Plan, ResourceKey
 from tasks_app.states import TaskState

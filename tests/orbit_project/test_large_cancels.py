@@ -14,9 +14,9 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.tasks.reading import TaskReader
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.workflows import trees
-from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.workflows import trees
+from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.models import Event, Namespace, Task
 from tasks_app.rules.endings import Report
 from tests.admin.world import url
@@ -350,7 +350,7 @@ def test_calls_that_wait_for_a_large_cancel_do_not_fill_the_batches(project, is_
 
 
 def test_a_large_tree_takes_several_rounds_in_which_other_cancels_are_delivered(project, monkeypatch):
-    monkeypatch.setattr("tasks_app.domain.tasks.controls.relayed_cancels.WORK_SECONDS", 0)
+    monkeypatch.setattr("tasks_app.domain.controls.relayed_cancels.WORK_SECONDS", 0)
     other, parent = f.running(project.tenant), f.running(project.tenant, **TAGGED)
     f.submit_many(project.tenant, 650, **f.child_of(parent))
     f.wait(parent, children=True)

@@ -15,12 +15,12 @@ from django.utils import timezone
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_sdk import AlreadyExists, ApiError, FailedPrecondition, InvalidRequest, SubmitTask
+from orbit_sdk.contract.outbox.rows import Answer
 from orbit_sdk.contrib.django import relay
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled
-from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tasks_app import errors
 from tasks_app.domain.tenants.credentials import Principal

@@ -13,14 +13,14 @@ from django.utils import timezone
 
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import Debounce, SubmitTask
+from orbit_sdk.contract.outbox.pruning import KEPT
+from orbit_sdk.contract.outbox.relay import ORDERS
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.shared.outbox.pruning import KEPT
-from orbit_sdk.shared.outbox.relay import ORDERS
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import SendBatch, write
 from tests.support.sdk.relays import node as node

@@ -6,11 +6,11 @@ import pytest
 from django.utils import timezone
 
 from orbit_sdk import Debounce, SubmitTask
+from orbit_sdk.contract.outbox.erasures import erased
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.outbox.erasures import erased
 from tasks_app.domain.recovery import lost_tasks
 from tasks_app.domain.recovery.period import LostPeriod
 from tasks_app.models import Task

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from orbit_sdk.shared.outbox.exports import ExportedEntry, read_export, write_export
+from orbit_sdk.contract.outbox.exports import ExportedEntry, read_export, write_export
 
 ENTRIES = [ExportedEntry(key, '{"handler": "h"}', "", "2027-01-01T00:00:00+00:00") for key in ("a", "b")]
 

@@ -14,21 +14,21 @@ from django.utils import timezone
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_sdk import Debounce, SubmitTask
+from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
+from orbit_sdk.contract.outbox.pruning import KEPT
+from orbit_sdk.contract.outbox.rows import Answer
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches as outbox_batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.limits import BATCH_ITEMS_MAX
-from orbit_sdk.shared.outbox.pruning import KEPT
-from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.outbox_rows import Delivery
-from tasks_app.domain.tasks.workflows.trees import Cancel, cancel_task
 from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.domain.workflows.trees import Cancel, cancel_task
 from tasks_app.models import Namespace, Queue, Task
 from tests.support.sdk.relays import SUPERSEDED, Crash, collected_database, intercept, set_constant
 from tests.tasks_app.factories import make_tenant

@@ -8,13 +8,13 @@ from django.db import transaction
 from django.utils import timezone
 
 from orbit_sdk import Debounce, SubmitTask
+from orbit_sdk.contract.outbox import table
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.shared.outbox import table
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, write
 from tests.support.sdk.relays import send as send

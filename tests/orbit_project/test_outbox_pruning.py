@@ -8,14 +8,14 @@ from django.db.models import F
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import NotFound
+from orbit_sdk.contract.generated_keys import is_outbox_key
+from orbit_sdk.contract.outbox import pruning
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import app_handles
 from orbit_sdk.contrib.django.outbox.entries import new_key
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.shared.generated_keys import is_outbox_key
-from orbit_sdk.shared.outbox import pruning
-from tasks_app.domain.upkeep.retention import Retention, generated_keys
+from tasks_app.domain.retention import Retention, generated_keys
 from tasks_app.models import IdempotencyRecord, Namespace
 from tasks_app.rules.endings import Report
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
@@ -69,7 +69,7 @@ def project(request, transactional_db, in_days):
 def test_entries_follow_their_tasks_and_kept_ones_are_not_asked_about_again(project, monkeypatch):
     failed = {project.run(new_key(), Report.FAILED) for _ in range(3)}
     monkeypatch.setattr(pruning, "KEYS_MAX", 2)
-    monkeypatch.setattr("tasks_app.shared.outbox.pruning.KEYS_MAX", 2)
+    monkeypatch.setattr("tasks_app.contract.outbox.pruning.KEYS_MAX", 2)
     succeeded = {project.run(new_key()), project.run("mine")}
     OutboxEntry.objects.update(next_attempt_at=OutboxEntry.objects.first().next_attempt_at)
     assert project.prune_on(6.9) == failed | succeeded

@@ -7,11 +7,11 @@ from django.utils import timezone
 
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import node as node
 from tests.support.sdk.relays import outbox_statements, write

@@ -12,11 +12,11 @@ from django.test import override_settings
 from django.utils import timezone
 
 import orbit_sdk
+from orbit_sdk.contract.outbox.rows import Answer, Status
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.worker.refusals import find_refusals
-from orbit_sdk.shared.outbox.rows import Answer, Status
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from tasks_app import errors
 from tasks_app.domain.tenants.credentials import Principal

@@ -3,8 +3,8 @@
 import pytest
 from django.db import transaction
 
+from orbit_sdk.contract.outbox.tree_cancels import CancelRequest, request_of
 from orbit_sdk.contrib.django.models import OutboxCommand
-from orbit_sdk.shared.outbox.tree_cancels import CancelRequest, request_of
 from tests.orbit_project.test_outbox_order import call, cancel
 from tests.support.sdk.relays import SendBatch
 from tests.support.sdk.relays import send as send

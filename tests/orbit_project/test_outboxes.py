@@ -17,9 +17,9 @@ from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.outbox.pruning import KEPT
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.shared.outbox.pruning import KEPT
 from tasks_app.models import Namespace, Task
 from tests.support.sdk.relays import collected_database
 from tests.support.sdk.relays import node as node
@@ -99,7 +99,7 @@ def test_entries_of_another_alias_stay_and_an_unknown_queue_id_is_refused(node: 
 
 @pytest.mark.database
 def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tasks_app.shared.outbox.pruning.PRUNE_ENTRIES", 1)
+    monkeypatch.setattr("tasks_app.contract.outbox.pruning.PRUNE_ENTRIES", 1)
     for key, state, hours in (("a", "SENT", 1), ("b", "SENT", 1), ("recent", "SENT", -1), ("refused", "REFUSED", 1)):
         write(key)
         moment = timezone.now() - KEPT - timedelta(hours=hours)

@@ -6,8 +6,8 @@ import subprocess
 import pytest
 
 from orbit_project.config.configuration import VARIABLES
-from tasks_app.shared.publication import pip_argument
-from tasks_app.shared.version import VERSION
+from tasks_app.contract.publication import pip_argument
+from tasks_app.contract.version import VERSION
 from tests.support.programs import program_source
 from tests.support.python import run_python
 from tests.support.server import ROOT

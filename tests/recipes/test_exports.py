@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 import requests
 
-from orbit_sdk.limits import STEPS_MAX
+from orbit_sdk.contract.limits import STEPS_MAX
 from tests.support.databases import connect
 from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, execute

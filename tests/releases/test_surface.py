@@ -66,7 +66,7 @@ def test_only_incompatible_changes_are_reported(before: str, now: str, expected:
 def test_a_changed_default_in_the_code_is_reported(tmp_path: Path) -> None:
     for name in (*CODE, "docs", "pyproject.toml", "sdk/pyproject.toml"):
         (shutil.copytree if (ROOT / name).is_dir() else shutil.copy)(ROOT / name, tmp_path / name)
-    with (tmp_path / "sdk/orbit_sdk/shared/limits.py").open("a") as limits:
+    with (tmp_path / "sdk/orbit_sdk/contract/limits.py").open("a") as limits:
         limits.write("RETRY_ATTEMPTS_DEFAULT = 4\n")
 
     found = list(breaks(INTERFACE.read_text(), surface_of(tmp_path)))

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 import orbit_sdk
-from orbit_sdk import AsyncOrbitClient, OrbitClient, errors, limits, states
+from orbit_sdk import AsyncOrbitClient, OrbitClient, errors, states
 from orbit_sdk.client.base import BaseClient
+from orbit_sdk.contract import limits
 from tasks_app import errors as server_errors
 from tasks_app import limits as server_limits
 from tasks_app import states as server_states

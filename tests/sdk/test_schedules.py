@@ -11,9 +11,9 @@ import pytest
 
 from orbit_sdk import App, Config, ConfigError, Credentials, OrbitClient, SubmitTask
 from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
+from orbit_sdk.contract import cron
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConnectionLost
-from orbit_sdk.shared import cron
 from orbit_sdk.tasks import schedules
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app.domain.plans.schedule import BadSchedule, Cron

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orbit_sdk.shared.stop_signals import (
+from orbit_sdk.contract.stop_signals import (
     DUPLICATE_SECONDS,
     STOP_SIGNALS,
     exit_on_stop_signal,
@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 def program(monkeypatch):
     """A program with its own signal handlers, whose clock the test sets."""
     program = SimpleNamespace(now=0.0, handled=[])
-    monkeypatch.setattr("orbit_sdk.shared.stop_signals.time", SimpleNamespace(monotonic=lambda: program.now))
+    monkeypatch.setattr("orbit_sdk.contract.stop_signals.time", SimpleNamespace(monotonic=lambda: program.now))
     previous = {one: signal.signal(one, lambda number, _: program.handled.append(number)) for one in STOP_SIGNALS}
     yield program
     for number, handler in previous.items():

@@ -14,7 +14,7 @@ from django.test import override_settings
 from orbit_project.config.configuration import BY_NAME
 from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.sending import Alerts
-from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.core.attempts import attempts
 from tasks_app.models import AlertChannel
 from tasks_app.rules.attempt_items import Declaration, StartItem
 from tests.support.mail_server import MailServer

@@ -17,8 +17,8 @@ from django.apps import apps
 from django.db import connection, transaction
 
 from orbit_project.settings import ORBIT as DEFAULTS
-from tasks_app.domain.tasks.ledger import watches
-from tasks_app.domain.tasks.submission import registry
+from tasks_app.domain.core.ledger import watches
+from tasks_app.domain.core.submission import registry
 from tests.support.api import Api
 from tests.support.databases import ROOT, Copy, once_for, once_in_this_run, private_database, server_version
 from tests.support.engine import chosen_engine

@@ -9,8 +9,8 @@ import pytest
 from django.db import connection
 
 from tasks_app.databases import crash_points
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint
 from tests.support.certificates import CertificateAuthority, IssuedCertificate

@@ -19,21 +19,21 @@ from tasks_app import ids
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core import reconciliation
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.claims.claims import ClaimOutcome, ClaimRequest, Offer
+from tasks_app.domain.core.reconciliation import Decision, Verdict
+from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.core.submission.submission import Accepted, Submission
+from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.fairness import key_settings
 from tasks_app.domain.limits.key_gates import KeySettings
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, Offer
-from tasks_app.domain.tasks.records.rows import TaskRow
-from tasks_app.domain.tasks.submission import submission
-from tasks_app.domain.tasks.submission.submission import Accepted, Submission
-from tasks_app.domain.tasks.sweeps import sweeps
-from tasks_app.domain.tasks.unknown import reconciliation
-from tasks_app.domain.tasks.unknown.reconciliation import Decision, Verdict
-from tasks_app.domain.tasks.workflows import signals, steps, trees
 from tasks_app.domain.tenants import applications, credentials, queues
 from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows import signals, steps, trees
 from tasks_app.rules.attempt_items import (
     Answer,
     AttemptRef,

@@ -7,10 +7,10 @@ from django.apps import apps
 from django.db import connection
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import event_feed
-from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.upkeep import checks
 from tasks_app.models import CountPart, Ending, Erasure, Node, Queue, Task, TaskTag
 from tasks_app.rules.debounce import Debounce

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import ClaimRequest, Offer
-from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.core.claims.claims import ClaimRequest, Offer
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.limits import RESULT_BYTES_MAX
 from tasks_app.rules.attempt_items import Answer, ReleaseItem, Result, StartItem
 from tasks_app.runtime.overload import Load, Use
@@ -132,7 +132,7 @@ def test_a_start_and_a_finish_do_not_wait_for_each_others_locks(tenant, monkeypa
     running, reserved = factories.run_one(tenant, queue_ids=[other]), factories.reserved(tenant)
     factories.change_queue(tenant, start_rate=(5, 60_000))  # so that the start writes its queue's row
     items = [StartItem(factories.held(reserved), factories.starter(tenant)), factories.report_of(running)]
-    monkeypatch.setattr("tasks_app.domain.tasks.dispatch.SHARED_SECONDS_MAX", 0.5)
+    monkeypatch.setattr("tasks_app.domain.core.dispatch.SHARED_SECONDS_MAX", 0.5)
     commit_queues = CommitQueues(threads=4)
 
     with asyncio.Runner() as runner:

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.wait_reasons import Reason, Worker
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.queries.wait_reasons import Reason, Worker
 from tests.support.workers.sessions import change, open_session
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, make_tenant

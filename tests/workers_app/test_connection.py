@@ -10,7 +10,7 @@ import pytest
 from django.db import IntegrityError, InterfaceError, OperationalError
 
 from tasks_app.databases.transactions import CommitOutcomeUnknown
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.rules.attempt_items import Answer, Item, Result
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.threads import PoolSaturated

@@ -13,7 +13,7 @@ from unittest.mock import ANY
 import pytest
 from django.db import OperationalError
 
-from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
+from tasks_app.domain.core.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant

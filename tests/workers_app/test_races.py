@@ -4,7 +4,7 @@ from unittest.mock import sentinel
 
 import pytest
 
-from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
+from tasks_app.domain.core.claims.values import ClaimOutcome, EmptyReason
 from tasks_app.runtime.overload import Load
 from workers_app.claiming.races import Races
 from workers_app.hint_relay import HintRelay

@@ -6,11 +6,11 @@ import pytest
 from django.db import IntegrityError, transaction
 
 from tasks_app import ids
+from tasks_app.contract.worker_frames import DeclaredHandler
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
-from tasks_app.shared.worker_frames import DeclaredHandler
 from tests.support.domain.query_costs import statements
 from tests.support.in_turn import in_turn
 from tests.support.workers.sessions import change, open_session

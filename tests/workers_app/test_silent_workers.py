@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks.claims.values import Candidate, in_order
+from tasks_app.domain.core.claims.values import Candidate, in_order
 from tests.support.deadlines import age_leases
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, serving, task_id
 from tests.workers_app.scheduling import claimant

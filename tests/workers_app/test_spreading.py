@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks_app.domain.tasks.claims.values import Candidate
+from tasks_app.domain.core.claims.values import Candidate
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving, task_id

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks.claims import yields
-from tasks_app.domain.tasks.claims.claims import EmptyReason, Offer
+from tasks_app.domain.core.claims import yields
+from tasks_app.domain.core.claims.claims import EmptyReason, Offer
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import Lane, TaskState

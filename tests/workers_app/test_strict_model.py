@@ -15,8 +15,8 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.claims import claims, yields
-from tasks_app.domain.tasks.claims.values import Offer
+from tasks_app.domain.core.claims import claims, yields
+from tasks_app.domain.core.claims.values import Offer
 from tasks_app.domain.tenants import queues
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

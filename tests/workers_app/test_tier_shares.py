@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.domain.tasks.claims.values import Candidate
+from tasks_app.domain.core.claims.values import Candidate
 from workers_app.claiming.tier_shares import Allocation, Credits
 
 NAMESPACE = "n"

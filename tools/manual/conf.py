@@ -13,7 +13,7 @@ settings.configure(INSTALLED_APPS=["orbit_sdk.contrib.django"])  # The outbox's 
 django.setup()
 
 project = "Orbit"
-release = run_path(str(ROOT / "sdk/orbit_sdk/shared/version.py"))["VERSION"]
+release = run_path(str(ROOT / "sdk/orbit_sdk/contract/version.py"))["VERSION"]
 extensions = ["myst_parser", "sphinx.ext.autodoc", "tools.manual.docstrings"]
 
 # Pages look as they do on GitHub.

@@ -3,7 +3,7 @@
 A finish in a queue at its `max_running` is worth a claim, and one in an empty queue is not.
 """
 
-from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
+from tasks_app.domain.core.claims.values import ClaimOutcome, EmptyReason
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.runtime.hints import Hint
 from tasks_app.states import Policy

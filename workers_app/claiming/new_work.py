@@ -6,7 +6,7 @@ That transaction runs in an API thread, but only the event loop may ask the sche
 import asyncio
 from concurrent.futures import Future, wait
 
-from tasks_app.domain.tasks.submission.immediate_claim import GrantedClaim
+from tasks_app.domain.core.submission.immediate_claim import GrantedClaim
 from workers_app.claiming.dispatcher import Dispatcher
 
 ANSWER_SECONDS_MAX = 0.02  # A busy event loop must not keep a submit's transaction open.

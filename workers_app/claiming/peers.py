@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from tasks_app.databases.dialect import placeholders
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.queries.wait_reasons import Worker
+from tasks_app.domain.queries.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Lane

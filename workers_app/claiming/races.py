@@ -6,7 +6,7 @@ server polls at the shortest, because it may be the only server for that worker'
 
 from typing import Final
 
-from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
+from tasks_app.domain.core.claims.values import ClaimOutcome, EmptyReason
 
 TICKS_PER_POLL_MAX: Final = 5
 

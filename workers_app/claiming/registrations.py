@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from tasks_app.domain.tasks.claims.values import Allocate, ClaimRequest, Offer, Share, UnsafeStarts
-from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.domain.core.claims.values import Allocate, ClaimRequest, Offer, Share, UnsafeStarts
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.rules.attempt_items import Claimant, Starter
 from workers_app.claiming.peers import Slots
 from workers_app.claiming.scheduler import ClaimTurn

@@ -7,7 +7,7 @@ The servers therefore need not tell each other which workers are silent.
 
 from collections.abc import Mapping, Sequence
 
-from tasks_app.domain.tasks.claims.values import Allocate, Candidate
+from tasks_app.domain.core.claims.values import Allocate, Candidate
 
 
 class SilentWorkerFilter:

@@ -11,7 +11,7 @@ from math import inf
 from typing import Final
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.claims.values import Candidate, Share
+from tasks_app.domain.core.claims.values import Candidate, Share
 from tasks_app.limits import CAPACITY_MAX
 from tasks_app.rules.attempt_items import Claimant
 from workers_app.claiming.peers import Demand, Peers, Slots

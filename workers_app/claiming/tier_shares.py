@@ -19,7 +19,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from tasks_app.domain.tasks.claims.values import Candidate
+    from tasks_app.domain.core.claims.values import Candidate
 
 Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a queue without credit has no entry
 

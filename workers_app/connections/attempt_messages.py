@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from django.conf import settings
 
-from tasks_app.domain.tasks.unknown.inquiries import late_results
+from tasks_app.domain.inquiries import late_results
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules import attempt_items

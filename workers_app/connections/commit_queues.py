@@ -13,10 +13,10 @@ from django.db import Error, OperationalError
 
 from tasks_app.databases.pool import PoolTimeout, using_renewal_connection
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
-from tasks_app.domain.tasks.attempts import attempts, history
-from tasks_app.domain.tasks.claims.claims import ClaimOutcome
-from tasks_app.domain.tasks.dispatch import run_cycle
-from tasks_app.domain.tasks.workflows import steps
+from tasks_app.domain.core.attempts import attempts, history
+from tasks_app.domain.core.claims.claims import ClaimOutcome
+from tasks_app.domain.core.dispatch import run_cycle
+from tasks_app.domain.workflows import steps
 from tasks_app.rules.attempt_items import (
     NO_TASK_ID,
     Answer,

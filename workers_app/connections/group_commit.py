@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
-from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
+from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.runtime import patience
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable
 
-from tasks_app.domain.tasks.unknown.inquiries import answering, asking
+from tasks_app.domain.inquiries import answering, asking
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.rules.inquiries import Respondent, Subject
 from tasks_app.runtime.threads import BoundedPool

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.claims.claims import Offer
 from workers_app.background import Background
 
 

@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from django.conf import settings
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.claims.values import UnsafeStarts
-from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.claims.values import UnsafeStarts
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.rules.attempt_items import FinishItem, Starter
 from tasks_app.states import Policy, TaskState

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from itertools import count
 from typing import Self
 
-from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.rules.attempt_items import AttemptRef
 from tasks_app.states import TaskState
 from workers_app.protocol.server_messages import CancelReason, RevokeReason

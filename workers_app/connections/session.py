@@ -5,8 +5,8 @@ from typing import Protocol
 
 from django.conf import settings
 
-from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.domain.core.attempts import logs
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.rules.attempt_items import Result, Starter
 from tasks_app.rules.inquiries import Subject

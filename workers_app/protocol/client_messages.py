@@ -13,6 +13,15 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
+from tasks_app.contract import worker_frames as frames
+from tasks_app.contract.declarations import ID_PATTERN, Fault, range_fault, value_faults
+from tasks_app.contract.decoding import Malformed, text_of
+from tasks_app.contract.version import VERSION
+from tasks_app.contract.worker_frames import SUBPROTOCOL as SUBPROTOCOL
+from tasks_app.contract.worker_frames import Drain as Drain
+from tasks_app.contract.worker_frames import Heartbeat as Heartbeat
+from tasks_app.contract.worker_frames import Inquire as Inquire
+from tasks_app.contract.worker_frames import Resize as Resize
 from tasks_app.errors import InvalidArgument, OrbitError
 from tasks_app.instants import parse_rfc3339
 from tasks_app.rules.attempt_items import (
@@ -32,15 +41,6 @@ from tasks_app.rules.attempt_items import (
 )
 from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Call, Reply
-from tasks_app.shared import worker_frames as frames
-from tasks_app.shared.declarations import ID_PATTERN, Fault, range_fault, value_faults
-from tasks_app.shared.decoding import Malformed, text_of
-from tasks_app.shared.version import VERSION
-from tasks_app.shared.worker_frames import SUBPROTOCOL as SUBPROTOCOL
-from tasks_app.shared.worker_frames import Drain as Drain
-from tasks_app.shared.worker_frames import Heartbeat as Heartbeat
-from tasks_app.shared.worker_frames import Inquire as Inquire
-from tasks_app.shared.worker_frames import Resize as Resize
 from tasks_app.states import Finding, Policy
 from tasks_app.wire.json_fields import error_of, refusal
 from tasks_app.wire.strict_json import JsonNode, is_strict, parse_leniently, storable

@@ -10,11 +10,11 @@ from typing import Any, Final, get_args
 
 from msgspec import structs
 
+from tasks_app.contract import worker_frames as frames
+from tasks_app.contract.declarations import Fault, Message
+from tasks_app.contract.decoding import Malformed, decode
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX, MESSAGE_ITEMS_MAX
-from tasks_app.shared import worker_frames as frames
-from tasks_app.shared.declarations import Fault, Message
-from tasks_app.shared.decoding import Malformed, decode
 from tasks_app.wire.strict_json import JsonNode, parse_document, storable
 
 _ITEM_LEVELS: Final = 3  # the frame, its items and the item

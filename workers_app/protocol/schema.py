@@ -5,9 +5,9 @@ import re
 from typing import Any, Final, get_args
 
 from tasks_app import limits
-from tasks_app.shared.server_frames import REPLY_TYPES as ANSWERS
-from tasks_app.shared.server_frames import Notification, ServerMessage
-from tasks_app.shared.worker_frames import SUBPROTOCOL, WorkerMessage
+from tasks_app.contract.server_frames import REPLY_TYPES as ANSWERS
+from tasks_app.contract.server_frames import Notification, ServerMessage
+from tasks_app.contract.worker_frames import SUBPROTOCOL, WorkerMessage
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import STRING, Schema, declared, open_object, ref
 from workers_app.protocol.closing import CloseCode

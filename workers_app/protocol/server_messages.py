@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from msgspec import Raw
 
-from tasks_app.domain.tasks.records.origins import origin_of
+from tasks_app.contract import server_frames as frames
+from tasks_app.contract.declarations import Message
+from tasks_app.contract.server_frames import CancelReason as CancelReason
+from tasks_app.contract.server_frames import RevokeReason as RevokeReason
+from tasks_app.contract.tags import decode_tags
+from tasks_app.contract.worker_frames import encode, raw
+from tasks_app.domain.core.records.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
-from tasks_app.shared import server_frames as frames
-from tasks_app.shared.declarations import Message
-from tasks_app.shared.server_frames import CancelReason as CancelReason
-from tasks_app.shared.server_frames import RevokeReason as RevokeReason
-from tasks_app.shared.tags import decode_tags
-from tasks_app.shared.worker_frames import encode, raw
 from tasks_app.states import Policy, RetryMode, TaskState
 from workers_app.protocol.client_messages import Capability
 
 if TYPE_CHECKING:
-    from tasks_app.domain.tasks.claims.claims import Offer
-    from tasks_app.domain.tasks.records.rows import TaskRow
-    from tasks_app.domain.tasks.unknown.inquiries.answering import Answered
-    from tasks_app.domain.tasks.unknown.inquiries.asking import Question
+    from tasks_app.domain.core.claims.claims import Offer
+    from tasks_app.domain.core.records.rows import TaskRow
+    from tasks_app.domain.inquiries.answering import Answered
+    from tasks_app.domain.inquiries.asking import Question
 
 # Formatting instants is half the work of building a message, and the attempts of one transaction share theirs.
 _timestamp: Final = lru_cache(maxsize=64)(format_rfc3339)

@@ -22,7 +22,7 @@ from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators.rights import Operator, Right
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.tenants.credentials import issue_credential, operator_of
 from tasks_app.domain.webhooks import deliveries, webhooks
 from tasks_app.limits import PAGE_LIMIT_MAX

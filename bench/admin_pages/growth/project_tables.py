@@ -11,9 +11,10 @@ from django.utils import timezone
 
 from bench.admin_pages.growth import Case
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS, BY_AGE, BY_PRIORITY
 from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
-from orbit_sdk.contrib.django import outbox_checks
+from orbit_sdk.contrib.django.checks import outbox_checks
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
@@ -21,7 +22,6 @@ from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
 from orbit_sdk.contrib.django.worker.refusals import find_refusals
-from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS, BY_AGE, BY_PRIORITY
 
 TASK = SubmitTask("default", "history", None)
 

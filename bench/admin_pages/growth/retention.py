@@ -8,9 +8,9 @@ from django.conf import settings
 
 from bench.admin_pages.growth import Case
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
-from tasks_app.domain.upkeep import retention
-from tasks_app.domain.upkeep.retention import generated_keys, pacing
-from tasks_app.domain.upkeep.retention.progress import Progress
+from tasks_app.domain import retention
+from tasks_app.domain.retention import generated_keys, pacing
+from tasks_app.domain.retention.progress import Progress
 from tasks_app.models import RetentionProgress
 
 BATCH_ROWS = 100

@@ -21,6 +21,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.models.signals import pre_migrate
 
+from tasks_app.contract.migration_waits import WaitReporter
 from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
@@ -31,7 +32,6 @@ from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_
 from tasks_app.databases.transactions import error_code
 from tasks_app.domain.upkeep.live_servers import live_servers
 from tasks_app.runtime.first_start import count_missing_migrations
-from tasks_app.shared.migration_waits import WaitReporter
 
 
 class _NothingToMigrate(Exception):

@@ -60,6 +60,7 @@ from orbit_project.config.traces import start_tracing_if_enabled
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.maintenance import catch_up
 from orbit_project.serving.roles import ROLES, compose
+from tasks_app.contract.driver_errors import refuses_login
 from tasks_app.databases.login_watch import lasting_refusal, watch_login
 from tasks_app.databases.pool import SHRINK_SECONDS, pooling
 from tasks_app.domain import audit
@@ -74,7 +75,6 @@ from tasks_app.models import Application
 from tasks_app.observability import task_metrics
 from tasks_app.observability.database_messages import safe_message
 from tasks_app.runtime.periodic import Loop
-from tasks_app.shared.driver_errors import refuses_login
 
 POLL_SECONDS = 0.2
 EXIT_POLL_SECONDS = 5.0  # replaces POLL_SECONDS where the system reports the parent's exit

@@ -11,12 +11,12 @@ from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
 from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops, naming
 from orbit_project.serving.outboxes import relay as outbox_relay
+from tasks_app.contract.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.first_start import first_start
 from tasks_app.runtime.periodic import stop_all
-from tasks_app.shared.stop_signals import on_stop_signal
 
 STOP_SECONDS = 10.0
 

@@ -14,13 +14,13 @@ from lifecycle_app.node_part import LifecyclePart
 from orbit_project.config.configuration import default_node_id
 from orbit_project.config.setting_values import Address, parse_address
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from tasks_app.contract.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.first_start import first_start
-from tasks_app.shared.stop_signals import on_stop_signal
 
 
 class Command(ServerCommand):

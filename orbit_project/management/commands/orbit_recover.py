@@ -21,6 +21,8 @@ from django.db.migrations.executor import MigrationExecutor
 from lifecycle_app.models import OperationIntent, StorageNode
 from orbit_project.serving.outboxes.relay import Outbox
 from tasks_app import ids
+from tasks_app.contract.fingerprints import OUTBOX_VARIABLE
+from tasks_app.contract.outbox.exports import ExportedEntry, read_export
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.lost_tasks import Entry
@@ -32,8 +34,6 @@ from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 from tasks_app.models import Attempt, Namespace
 from tasks_app.models.nodes import DatabaseIdentity
-from tasks_app.shared.fingerprints import OUTBOX_VARIABLE
-from tasks_app.shared.outbox.exports import ExportedEntry, read_export
 
 FATES: Final = {
     Fate.UNKNOWN: "UNKNOWN",

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from orbit_project.serving.front.long_polls import Key, Wait
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.queries import event_feed
 from tasks_app.models import Task
 
 IDS_PER_QUERY = 500

@@ -15,8 +15,8 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
-from tasks_app.domain.tasks.submission.outbox_requests import submission_of
-from tasks_app.domain.tasks.submission.submission import Accepted, accept_some
+from tasks_app.domain.core.submission.outbox_requests import submission_of
+from tasks_app.domain.core.submission.submission import Accepted, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels

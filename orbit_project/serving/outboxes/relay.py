@@ -1,7 +1,7 @@
 """Sends the outboxes of Django projects from inside a node, so that a project needs no process for it.
 
 `ORBIT_OUTBOXES` lists the projects' databases, and each gets a loop that runs the rounds of the relay in
-`tasks_app.shared.outbox`. Only the rows of the project's main `TASKS` alias are sent.
+`tasks_app.contract.outbox`. Only the rows of the project's main `TASKS` alias are sent.
 """
 
 import logging
@@ -19,24 +19,24 @@ from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.forms import same_call
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
+from tasks_app.contract.outbox.exports import ExportedEntry, entries_to_export
+from tasks_app.contract.outbox.orbit import Orbit
+from tasks_app.contract.outbox.pruning import Pruner, Release
+from tasks_app.contract.outbox.relay import BATCH_ENTRIES_MAX, Rounds
+from tasks_app.contract.outbox.rows import Answer, Row, Status, Unsendable, body_of, queue_of
+from tasks_app.contract.outbox.table import OutboxTable
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core.submission.outbox_requests import queue_id_in
 from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery
-from tasks_app.domain.tasks.queries import reads
-from tasks_app.domain.tasks.submission.outbox_requests import queue_id_in
+from tasks_app.domain.queries import reads
+from tasks_app.domain.retention import generated_keys
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.domain.upkeep.retention import generated_keys
 from tasks_app.errors import NotFound, OrbitError
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
-from tasks_app.shared.outbox.exports import ExportedEntry, entries_to_export
-from tasks_app.shared.outbox.orbit import Orbit
-from tasks_app.shared.outbox.pruning import Pruner, Release
-from tasks_app.shared.outbox.relay import BATCH_ENTRIES_MAX, Rounds
-from tasks_app.shared.outbox.rows import Answer, Row, Status, Unsendable, body_of, queue_of
-from tasks_app.shared.outbox.table import OutboxTable
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 

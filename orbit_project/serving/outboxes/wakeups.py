@@ -8,7 +8,7 @@ import threading
 import time
 
 from orbit_project.config.database_urls import DatabaseUrl
-from tasks_app.shared.outbox.wakeups import GATHER_SECONDS, Listener, socket_address
+from tasks_app.contract.outbox.wakeups import GATHER_SECONDS, Listener, socket_address
 
 
 def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:

@@ -19,7 +19,7 @@ from prometheus_client.multiprocess import mark_process_dead
 from orbit_project.serving import telemetry
 from orbit_project.serving.processes.handover import Sender
 from orbit_project.serving.server_limits import LISTEN_BACKLOG
-from tasks_app.shared.stop_signals import on_stop_signal
+from tasks_app.contract.stop_signals import on_stop_signal
 
 ACCEPTS_AT_ONCE = 64  # After this many connections, `_accept` lets the event loop do other work.
 CHECK_SECONDS = 5.0

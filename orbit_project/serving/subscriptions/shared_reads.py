@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from lifecycle_app.domain import status_feed
 from orbit_project.serving.subscriptions.subscription import Page, Subscription
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.tenants.credentials import authenticate_again
 from tasks_app.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from tasks_app.limits import PAGE_LIMIT_MAX

@@ -12,9 +12,9 @@ from tasks_app.api.requests.feed_cursors import Start, feed_cursor, feed_start, 
 from tasks_app.api.requests.query import parse_query
 from tasks_app.api.responses import envelope
 from tasks_app.api.responses.documents import event_document
+from tasks_app.domain.queries import event_feed, feed_gaps
+from tasks_app.domain.queries.event_feed import Place
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks.queries import event_feed, feed_gaps
-from tasks_app.domain.tasks.queries.event_feed import Place
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import ConfigError

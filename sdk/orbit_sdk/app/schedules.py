@@ -15,7 +15,7 @@ from typing import Any
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.sending import check_before_sending, send_schedule_change
-from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.calls import NO_TENANTS, Scope
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change

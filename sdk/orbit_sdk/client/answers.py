@@ -5,12 +5,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from orbit_sdk.contract.generated_keys import repeating_task_of
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
 from orbit_sdk.encoding.wire import Answer, Call, Query, get, long_poll, query_of
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
-from orbit_sdk.limits import PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
 from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Accepted, Receipt, Task
-from orbit_sdk.shared.generated_keys import repeating_task_of
 
 CREATED = (201,)
 OK_OR_CREATED = (200, 201)

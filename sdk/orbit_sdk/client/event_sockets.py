@@ -12,11 +12,11 @@ from websockets.exceptions import InvalidStatus, WebSocketException
 
 from orbit_sdk.client.proxies import proxy_errors, proxy_for
 from orbit_sdk.client.subscriptions import Subscription
+from orbit_sdk.contract.version import USER_AGENT
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames, Secret
 from orbit_sdk.encoding.wire import Response
 from orbit_sdk.errors import ConnectionLost
-from orbit_sdk.shared.version import USER_AGENT
 
 # The server sends a frame at least this often.
 HEARTBEAT_SECONDS = 10

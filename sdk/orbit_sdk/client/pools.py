@@ -11,8 +11,8 @@ from dataclasses import replace
 
 lazy import httpx2
 
+from orbit_sdk.contract.limits import KIB
 from orbit_sdk.encoding.wire import Request
-from orbit_sdk.limits import KIB
 
 SHORT_REQUESTS_MAX = 100
 BULKY_REQUESTS_MAX = 20

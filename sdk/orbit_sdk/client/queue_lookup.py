@@ -9,10 +9,10 @@ from functools import partial, wraps
 from typing import Any, cast
 
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_known
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import InvalidRequest, PermissionDenied
-from orbit_sdk.limits import PAGE_LIMIT_MAX
 lazy from orbit_sdk.client.answers import Page, page
 lazy from orbit_sdk.client.base import BaseClient
 lazy from orbit_sdk.models.queues import Queue

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.wait_reasons import awaited
+from orbit_sdk.contract.limits import WAIT_MS_MAX
 from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
-from orbit_sdk.limits import WAIT_MS_MAX
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
 

@@ -21,11 +21,11 @@ lazy import httpx2
 
 from orbit_sdk.client.pools import Pools
 from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.contract.version import USER_AGENT
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
-from orbit_sdk.shared.version import USER_AGENT
 
 PoolT = TypeVar("PoolT")
 

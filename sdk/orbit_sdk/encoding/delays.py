@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from typing import SupportsFloat
 
+from orbit_sdk.contract.limits import HORIZON_MS_MAX
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import HORIZON_MS_MAX
 
 
 def delay_ms(delay: object, name: str) -> int:

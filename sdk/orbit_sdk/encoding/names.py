@@ -9,9 +9,9 @@ from decimal import Decimal
 from functools import partial
 from typing import Annotated, Any
 
+from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.encoding.typed_json import ReadBy, TypeMismatch
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import NAME_LENGTH_MAX
 
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)

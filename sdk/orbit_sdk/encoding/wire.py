@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
+from orbit_sdk.contract.limits import BODY_BYTES_MAX, WAIT_MS_MAX
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
 from orbit_sdk.encoding.names import is_id
@@ -19,7 +20,6 @@ from orbit_sdk.encoding.trace_context import trace_headers
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
-from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
 
 Query = tuple[tuple[str, str], ...]
 _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)

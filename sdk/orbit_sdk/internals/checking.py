@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from importlib import metadata
 from typing import Any, NamedTuple
 
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.version import VERSION
 
 _log = logging.getLogger("orbit_sdk.internals")
 ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."

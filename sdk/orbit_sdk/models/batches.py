@@ -5,14 +5,14 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from orbit_sdk.contract.generated_keys import repeating_task_of
+from orbit_sdk.contract.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import Id
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, Refusal, check_key
 from orbit_sdk.errors import BatchItemError, InvalidRequest, UnverifiableResponse
-from orbit_sdk.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.models.tasks import Receipt, SubmitTask
-from orbit_sdk.shared.generated_keys import repeating_task_of
 from orbit_sdk.states import BatchStatus
 
 ENQUEUED_HEADER = "Orbit-Enqueued"  # the current time, then each item's `enqueued_at`, in microseconds since the epoch

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.encoding.names import checked_duration, checked_name, string_or_function
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import without_none

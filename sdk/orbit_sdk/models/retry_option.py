@@ -1,6 +1,6 @@
 """Validates the `retry` of a task or a step."""
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.encoding.names import checked_integer
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import RetryPolicy

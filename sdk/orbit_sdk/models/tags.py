@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from orbit_sdk.contract.tags import TAGS_MAX
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.errors import ConfigError, InvalidRequest
-from orbit_sdk.shared.tags import TAGS_MAX
 
 
 def checked_tags(value: object, name: str = "tags") -> tuple[str, ...]:

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
+from orbit_sdk.contract.generated_keys import workflow_key
 from orbit_sdk.models import attempt_scope
-from orbit_sdk.shared.generated_keys import workflow_key
 
 
 class Workflow(NamedTuple):

@@ -8,10 +8,10 @@ from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any
 
+from orbit_sdk.contract.backoff import WITHOUT_JITTER
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared.backoff import WITHOUT_JITTER
 from orbit_sdk.simulation.autocommit import imitated_autocommit
 from orbit_sdk.simulation.store import Store, TaskRow, as_json
 from orbit_sdk.worker.databases.django_connections import borrowed_connections, is_in_a_django_project

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from orbit_sdk.contract.follow_up_keys import cause_in
 from orbit_sdk.models.batches import ENQUEUED_HEADER
-from orbit_sdk.shared.follow_up_keys import cause_in
 from orbit_sdk.simulation.merges import Calls, withdraw
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused

@@ -4,7 +4,7 @@ from collections.abc import Container, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from orbit_sdk.shared.sensitive import ERASED_MESSAGE, RECONCILED_HOLD
+from orbit_sdk.contract.sensitive import ERASED_MESSAGE, RECONCILED_HOLD
 from orbit_sdk.states import TaskState
 
 if TYPE_CHECKING:

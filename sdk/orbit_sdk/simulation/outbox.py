@@ -5,12 +5,12 @@ from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from orbit_sdk.contract.outbox.rows import Answer, Position, Status
+from orbit_sdk.contract.outbox.too_old import UNKNOWN_FIELD
+from orbit_sdk.contract.outbox.tree_cancels import CancelRequest
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.encoding.wire import Request
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.outbox.rows import Answer, Position, Status
-from orbit_sdk.shared.outbox.too_old import UNKNOWN_FIELD
-from orbit_sdk.shared.outbox.tree_cancels import CancelRequest
 from orbit_sdk.simulation.cancellations import cancel_for_relay
 from orbit_sdk.simulation.merges import calls_of
 from orbit_sdk.simulation.plans import StoredPlans

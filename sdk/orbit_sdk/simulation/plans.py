@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.shared import cron
+from orbit_sdk.contract import cron
 from orbit_sdk.simulation.store import Store
 from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.tasks.schedules import TaskPlan

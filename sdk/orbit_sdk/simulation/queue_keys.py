@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import Any
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.simulation.dispatch import running_by_key
 from orbit_sdk.simulation.fairness import KeySettings

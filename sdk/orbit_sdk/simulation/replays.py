@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from orbit_sdk.contract import gathers
 from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.models.tasks import Receipt
-from orbit_sdk.shared import gathers
 from orbit_sdk.simulation.rows import TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.states import TaskState

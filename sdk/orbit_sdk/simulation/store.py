@@ -9,18 +9,17 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from orbit_sdk import limits
+from orbit_sdk.contract import celery_calls, limits
+from orbit_sdk.contract.call_digests import different_options
+from orbit_sdk.contract.endings import EndingKind
+from orbit_sdk.contract.generated_keys import is_workflow_key
+from orbit_sdk.contract.outbox.rows import Position
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
-from orbit_sdk.shared import celery_calls
-from orbit_sdk.shared.call_digests import different_options
-from orbit_sdk.shared.endings import EndingKind
-from orbit_sdk.shared.generated_keys import is_workflow_key
-from orbit_sdk.shared.outbox.rows import Position
 from orbit_sdk.simulation import replays, shared_keys
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.new_tasks import new_task, resubmission_of

@@ -5,16 +5,16 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
+from orbit_sdk.contract.call_digests import call_digest, is_call
+from orbit_sdk.contract.declarations import between, value_faults
+from orbit_sdk.contract.decoding import Malformed, decode
+from orbit_sdk.contract.derived_keys import is_derived
+from orbit_sdk.contract.task_fields import CONTINUE, Retry, TaskRequest
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.call_digests import call_digest, is_call
-from orbit_sdk.shared.declarations import between, value_faults
-from orbit_sdk.shared.decoding import Malformed, decode
-from orbit_sdk.shared.derived_keys import is_derived
-from orbit_sdk.shared.task_fields import CONTINUE, Retry, TaskRequest
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 ATTEMPTS_MAX = limits.RETRY_ATTEMPTS_MAX

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from orbit_sdk.shared.child_counts import by_outcome
+from orbit_sdk.contract.child_counts import by_outcome
 from orbit_sdk.simulation.merges import Calls, shared_task, withdraw
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused

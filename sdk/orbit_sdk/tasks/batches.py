@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
+from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.errors import Exhausted, InvalidRequest, OrbitError
-from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import Accepted
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.client.queue_names import look_up_queue

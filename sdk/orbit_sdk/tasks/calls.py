@@ -5,10 +5,10 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from orbit_sdk.contract.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import Accepted, SubmitTask
-from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.tasks.batches import submit_many
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.parameters import Parameters

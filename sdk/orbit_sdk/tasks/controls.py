@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from orbit_sdk.contract.limits import KIB, SIGNAL_NAME_LENGTH_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import (
@@ -16,7 +17,6 @@ from orbit_sdk.errors import (
     InvalidRequest,
     RevisionConflict,
 )
-from orbit_sdk.limits import KIB, SIGNAL_NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.tasks.reading import TaskReader
 lazy from orbit_sdk.client.blocking import OrbitClient

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.contract.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.encoding.names import Id, Revision
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.typed_json import Model
@@ -30,7 +31,6 @@ from orbit_sdk.errors import (
     Unavailable,
 )
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, Cause
 from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of

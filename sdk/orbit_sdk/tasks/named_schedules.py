@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from orbit_sdk.client.queue_lookup import looks_up_queues
+from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import post, without_none
 from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
-from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.schedule_option import Schedule

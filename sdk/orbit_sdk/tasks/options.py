@@ -9,7 +9,7 @@ from pkgutil import resolve_name
 from typing import Any, Protocol, Self, TypedDict
 from zoneinfo import ZoneInfo
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.encoding.names import checked_database, checked_duration, checked_name, string_or_function
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.signatures import signature_of

@@ -14,8 +14,8 @@ from itertools import combinations, dropwhile, takewhile
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.encoding.signatures import signature_of
-from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.wrappers import Forwarding, forwarding_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.

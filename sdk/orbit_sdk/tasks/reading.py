@@ -6,9 +6,9 @@ from contextlib import suppress
 from datetime import timedelta
 from itertools import islice
 
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import NotFound
-from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch

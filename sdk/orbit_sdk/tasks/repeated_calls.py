@@ -8,10 +8,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from orbit_sdk.contract.call_digests import OPTIONS, is_call
 from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
-from orbit_sdk.shared.call_digests import OPTIONS, is_call
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION
 lazy from orbit_sdk.client.blocking import OrbitClient
 

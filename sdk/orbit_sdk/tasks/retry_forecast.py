@@ -2,8 +2,8 @@
 
 from datetime import UTC, datetime, timedelta
 
+from orbit_sdk.contract.backoff import JITTER_RATIO, jitter_of
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared.backoff import JITTER_RATIO, jitter_of
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.context import AttemptState, Context

@@ -6,9 +6,9 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from zoneinfo import ZoneInfo
 
+from orbit_sdk.contract import cron
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared import cron
 
 INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
 

@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec import inspect
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
+from orbit_sdk.contract.declarations import Message, unwrapped, value_faults
+from orbit_sdk.contract.task_fields import Retry, TaskRequest
 from orbit_sdk.encoding.names import checked_name, is_id
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.shared.declarations import Message, unwrapped, value_faults
-from orbit_sdk.shared.task_fields import Retry, TaskRequest
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.options import HORIZON
 

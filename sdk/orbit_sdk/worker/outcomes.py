@@ -8,7 +8,7 @@ from typing import Any, Literal, SupportsFloat, cast
 
 lazy import msgspec
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.encoding.delays import delay_ms
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
@@ -17,7 +17,7 @@ from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.picklable import PicklableException
-lazy from orbit_sdk.shared import worker_frames as frames
+lazy from orbit_sdk.contract import worker_frames as frames
 lazy from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
 
 _RETRY_REQUESTED = "the handler requested a retry"

@@ -15,6 +15,8 @@ from typing import Any, Self, TypeVar
 from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.client.repeating import RetryBackoff
+from orbit_sdk.contract.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
+from orbit_sdk.contract.stop_signals import stop_signals
 from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.encoding.redaction import Secret
@@ -22,8 +24,6 @@ from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, Unverifiab
 from orbit_sdk.internals import asgiref, optional, python
 from orbit_sdk.internals.checking import expect, warn
 from orbit_sdk.internals.django import check_django
-from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
-from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context

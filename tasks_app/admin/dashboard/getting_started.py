@@ -14,14 +14,14 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.forms.actions import StrOrPromise, operator_of_request
+from tasks_app.contract import celery_calls
+from tasks_app.contract.publication import pip_argument
+from tasks_app.contract.version import VERSION
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.domain.tenants.credentials import derived_credentials
 from tasks_app.models import Application, Credential, EventHead, Handler, Namespace, Queue, Task
-from tasks_app.shared import celery_calls
-from tasks_app.shared.publication import pip_argument
-from tasks_app.shared.version import VERSION
 from tasks_app.states import Action, TaskState
 
 NEW_INSTALLATION_MAX: Final = 100

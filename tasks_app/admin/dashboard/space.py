@@ -13,8 +13,9 @@ from django.db import OperationalError, connections
 
 from tasks_app.databases.backend import Size, backend_of
 from tasks_app.databases.transactions import DATABASE
+from tasks_app.domain import retention
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants, seconds_ago
-from tasks_app.domain.upkeep import observation, retention
+from tasks_app.domain.upkeep import observation
 from tasks_app.models import Application
 
 CACHE_SECONDS: Final = 60

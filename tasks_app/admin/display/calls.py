@@ -17,9 +17,9 @@ from django.utils.safestring import SafeString
 from tasks_app.admin.display.columns import shortened
 from tasks_app.admin.display.json_viewer import TOKEN
 from tasks_app.admin.display.typed_values import unmarked
+from tasks_app.contract.celery_calls import SHOWN_MARK, VERSION, celery_call
+from tasks_app.contract.generated_keys import is_generated_key, label_of
 from tasks_app.models import Handler, Task
-from tasks_app.shared.celery_calls import SHOWN_MARK, VERSION, celery_call
-from tasks_app.shared.generated_keys import is_generated_key, label_of
 
 READ_CHARACTERS_MAX: Final = 2000
 VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.

@@ -9,9 +9,9 @@ from urllib.parse import urlencode
 from django.urls import reverse
 from django.utils.translation import gettext as _
 
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.ids import is_id
 from tasks_app.limits import NAME_LENGTH_MAX
-from tasks_app.shared.declarations import printable_fault
 
 
 def object_id(queue_id: str, key: str) -> str:

@@ -11,8 +11,8 @@ from typing import Any, Final
 from django.db.models import Q, Transform, Value
 from django.db.models.functions import Lower, StrIndex, Substr
 
+from tasks_app.contract.celery_calls import MESSAGE_MARK, SHOWN_MARK
 from tasks_app.fields import LongTextField
-from tasks_app.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK
 
 _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")

@@ -9,7 +9,7 @@ from django.utils.dates import MONTHS, WEEKDAYS
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from tasks_app.shared.cron import standard_form
+from tasks_app.contract.cron import standard_form
 
 _DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))
 _NTH_WEEKDAY: Final = re.compile(r"(\w+)(?:L|#0*([1-5]))")

@@ -27,13 +27,13 @@ from tasks_app.admin.task_actions.task_forms import (
     lacks_celery_message,
     suggest_handlers,
 )
+from tasks_app.contract.cron import zone_names
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition
 from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.models import Handler, Queue
 from tasks_app.rules.submission_request import unique_key_after_edit
-from tasks_app.shared.cron import zone_names
 from tasks_app.states import RetryMode
 from tasks_app.wire.strict_json import parse_document
 

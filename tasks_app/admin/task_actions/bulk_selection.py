@@ -36,14 +36,14 @@ from tasks_app.admin.task_actions.delayed_selection import (
 )
 from tasks_app.admin.task_actions.outbox_selection import covers_outboxes, has_filters, standing_cancel_of
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.cancels import standing_cancels
+from tasks_app.domain.cancels.cancel_effects import caused_by_cancel
+from tasks_app.domain.cancels.cancellation import CANCELABLE
+from tasks_app.domain.controls import bulk_actions
+from tasks_app.domain.controls.run_now import IS_DELAYED
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.cancels import standing_cancels
-from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
-from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
-from tasks_app.domain.tasks.controls import bulk_actions
-from tasks_app.domain.tasks.controls.run_now import IS_DELAYED
-from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
+from tasks_app.domain.workflows.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN

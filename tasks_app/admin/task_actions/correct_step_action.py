@@ -14,8 +14,8 @@ from tasks_app.admin.task_actions.task_forms import (
     seen_corrections,
     seen_state,
 )
+from tasks_app.domain.core.reconciliation import correct_step
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.unknown.reconciliation import correct_step
 from tasks_app.models import Step, Task
 from tasks_app.states import Steps, StepState
 

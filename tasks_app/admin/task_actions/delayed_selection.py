@@ -7,7 +7,7 @@ from django.http import HttpRequest
 from django.urls import reverse
 
 from tasks_app.admin.display.columns import relative_time
-from tasks_app.domain.tasks.controls.run_now import IS_DELAYED
+from tasks_app.domain.controls.run_now import IS_DELAYED
 from tasks_app.models import Task
 
 WITHOUT_DELAYED: Final = "run-now"

@@ -11,7 +11,7 @@ from django.http import HttpRequest
 from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS, parse_time
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, StandingCancel
+from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.instants import US_PER_SECOND
 
 _NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}

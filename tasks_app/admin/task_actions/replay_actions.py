@@ -9,11 +9,11 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.forms.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
 from tasks_app.admin.task_actions.replay_forms import CorrectSignalForm, EditAndReplayForm, ReplayForm, StepChoice
 from tasks_app.admin.task_actions.task_forms import guarded, is_dead_letter, seen_state
+from tasks_app.contract.celery_calls import hides_arguments
+from tasks_app.domain.controls import replays
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.workflows.inheritance import Edits, Records, SignalCorrection
+from tasks_app.domain.workflows.inheritance import Edits, Records, SignalCorrection
 from tasks_app.models import Task
-from tasks_app.shared.celery_calls import hides_arguments
 from tasks_app.states import NOT_STARTED, REPLAYABLE, RetryMode, Steps, TaskState
 
 UNDO_SECONDS: Final = 10

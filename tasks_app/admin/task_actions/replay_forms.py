@@ -24,10 +24,10 @@ from tasks_app.admin.task_actions.task_forms import (
     open_step,
     sentences,
 )
+from tasks_app.contract.child_counts import with_continued_originals
 from tasks_app.databases.transactions import reading
-from tasks_app.domain.tasks.workflows.inheritance import Records
+from tasks_app.domain.workflows.inheritance import Records
 from tasks_app.models import Child, Step, Task
-from tasks_app.shared.child_counts import with_continued_originals
 from tasks_app.states import RetryMode, Steps
 from tasks_app.wire.strict_json import parse_document
 

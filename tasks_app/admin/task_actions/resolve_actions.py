@@ -12,8 +12,8 @@ from tasks_app.admin.task_actions.task_forms import (
     open_step,
     seen_state,
 )
+from tasks_app.domain.core.reconciliation import Decision, Verdict, reconcile
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.unknown.reconciliation import Decision, Verdict, reconcile
 from tasks_app.models import Task
 from tasks_app.states import Steps, TaskState
 

@@ -32,10 +32,10 @@ from tasks_app.admin.task_actions.bulk_selection import (
     to_operation,
 )
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.inquiries.status import needs_person
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.unknown.inquiries.status import needs_person
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.models import BulkVerb, Queue, Step, Task
 from tasks_app.states import StepState

@@ -4,9 +4,9 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.admin.task_actions.task_forms import guarded, seen_state
+from tasks_app.domain.controls.run_now import run_now
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.controls.run_now import run_now
-from tasks_app.domain.tasks.ordering.sequences import is_behind
+from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.models import Task
 from tasks_app.states import Lane, TaskState
 

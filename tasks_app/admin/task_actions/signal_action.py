@@ -12,11 +12,11 @@ from tasks_app.admin.task_actions.task_forms import (
     listed,
     seen_state,
 )
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.workflows.signals import signal
+from tasks_app.domain.workflows.signals import signal
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import Task, Wait
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import TaskState
 
 # Signals have no admin permission of their own, and use the one for resolving unknown outcomes.

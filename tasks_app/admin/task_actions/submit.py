@@ -26,8 +26,8 @@ from tasks_app.admin.task_actions.task_forms import (
     sentences,
     suggest_handlers,
 )
+from tasks_app.domain.core.submission.submission import Submission, accept
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.submission.submission import Submission, accept
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import Handler, Queue
 from tasks_app.rules.debounce import Debounce

@@ -14,13 +14,13 @@ from unfold.widgets import UnfoldAdminTextareaWidget
 from tasks_app.admin.display.json_viewer import compact, pretty_print
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import FormData, StrOrPromise
+from tasks_app.contract import celery_calls
+from tasks_app.domain.core.reconciliation import count_corrections
 from tasks_app.domain.operators.rights import Operator
-from tasks_app.domain.tasks.unknown.reconciliation import count_corrections
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.models import Handler, Namespace, Queue, Step, Task
 from tasks_app.rules.submission_request import SubmitRequest, priority_range
-from tasks_app.shared import celery_calls
 from tasks_app.states import Policy, Steps, StepState, TaskState
 from tasks_app.wire.strict_json import parse_document
 

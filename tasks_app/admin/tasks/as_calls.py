@@ -7,10 +7,10 @@ import json
 import shlex
 from typing import Any
 
+from tasks_app.contract.tags import decode_tags
+from tasks_app.contract.task_fields import stored_options
 from tasks_app.models import Task
 from tasks_app.rules.retries import mode_of
-from tasks_app.shared.tags import decode_tags
-from tasks_app.shared.task_fields import stored_options
 from tasks_app.states import RetryMode
 
 

@@ -9,9 +9,9 @@ from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.task_actions.bulk_selection import BulkSelectionPages
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain import retention
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports import attention
-from tasks_app.domain.upkeep import retention
 from tasks_app.instants import to_datetime
 
 

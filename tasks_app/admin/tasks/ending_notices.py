@@ -7,8 +7,8 @@ from tasks_app.admin.task_actions.available import is_dead_letter
 from tasks_app.admin.tasks.task_children import Children
 from tasks_app.admin.tasks.task_summary import task_address
 from tasks_app.databases.transactions import reading
-from tasks_app.domain.tasks.queries.replay_order import first_dead_child
-from tasks_app.domain.tasks.workflows.descendants import count_unfinished
+from tasks_app.domain.queries.replay_order import first_dead_child
+from tasks_app.domain.workflows.descendants import count_unfinished
 from tasks_app.models import Event, Task
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 

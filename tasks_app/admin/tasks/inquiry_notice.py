@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 
-from tasks_app.domain.tasks.unknown.inquiries.status import is_being_checked
+from tasks_app.domain.inquiries.status import is_being_checked
 from tasks_app.models import Inquiry
 from tasks_app.states import Finding, InquiryKind
 

@@ -22,7 +22,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports import halts
-from tasks_app.domain.tasks.ordering.sequences import sequence_id
+from tasks_app.domain.sequences.sequences import sequence_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import SequencePlace, Task, TaskSequence
 

@@ -7,10 +7,10 @@ from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.links import may_view
 from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display import columns
+from tasks_app.admin.links import may_view
 from tasks_app.admin.lists import filters
 from tasks_app.admin.task_actions.available import ACTIONS
 from tasks_app.admin.task_actions.submit import SubmitPage

@@ -24,13 +24,13 @@ from tasks_app.admin.lists.search import SearchMode
 from tasks_app.admin.tasks import list_tabs, reasons, run_times, task_filters, task_search, task_tags
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
+from tasks_app.contract import celery_calls
 from tasks_app.databases.index_hints import PRIMARY, with_ids
+from tasks_app.domain.controls.replays import WAS_UNDONE
+from tasks_app.domain.core.records.submitted_keys import idempotency_keys
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.controls.replays import WAS_UNDONE
-from tasks_app.domain.tasks.ordering.sequences import is_behind
-from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
+from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.models import Task, Wait
-from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, Lane, TaskState
 
 _TOOLTIP_CHARACTERS_MAX: Final = 500

@@ -28,16 +28,16 @@ from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
 from tasks_app.admin.tasks.task_children import Children
 from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
+from tasks_app.contract.celery_calls import hides_arguments, shown_payload
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.core.records.late_attempts import reporting_workers
+from tasks_app.domain.core.records.submitted_keys import idempotency_keys
 from tasks_app.domain.operators.rights import Operator, Right
-from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting
-from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.wait_reasons import Reason, Waiting
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Plan, Step, Task
-from tasks_app.shared.celery_calls import hides_arguments, shown_payload
 from tasks_app.states import FINAL_STATES, TaskState
 
 HINT_CHARACTERS_MAX: Final = 500

@@ -29,8 +29,8 @@ from tasks_app.admin.tasks.task_filters import (
 )
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
 from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
+from tasks_app.domain.core.records.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.records.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
 from tasks_app.ids import is_id
 from tasks_app.models import Attempt, IdempotencyRecord, JoinedCall, ResourceKey, Task
 from tasks_app.models.records import Operation

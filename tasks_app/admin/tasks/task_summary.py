@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.display.columns import shortened
 from tasks_app.admin.task_actions.available import is_dead_letter
-from tasks_app.domain.tasks.ordering.sequences import is_behind
+from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.models import Task
 from tasks_app.rules.endings import WORKER_LOST
 from tasks_app.states import TaskState

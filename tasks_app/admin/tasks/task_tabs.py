@@ -18,11 +18,11 @@ from tasks_app.admin.tasks.reasons import phrases, suspended_ids
 from tasks_app.admin.tasks.run_times import run_time_text
 from tasks_app.admin.tasks.task_children import Children, child_caption
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
-from tasks_app.domain.tasks.workflows import step_records
-from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
+from tasks_app.contract import celery_calls
+from tasks_app.domain.workflows import step_records
+from tasks_app.domain.workflows.step_records import Entry, Kind
 from tasks_app.instants import from_datetime
 from tasks_app.models import Attempt, Event, Task, TaskLog
-from tasks_app.shared import celery_calls
 from tasks_app.states import EventType, TaskState
 
 EVENTS_PER_PAGE: Final = 50

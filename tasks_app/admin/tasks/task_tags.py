@@ -19,10 +19,10 @@ from tasks_app.admin.lists import search
 from tasks_app.admin.lists.filters import NameFilter, handlers_named
 from tasks_app.admin.lists.paging import scan_of
 from tasks_app.admin.tasks import task_filters
+from tasks_app.contract.tags import decode_tags
 from tasks_app.databases.dialect import Query
-from tasks_app.domain.tasks.records import tags
+from tasks_app.domain.core.records import tags
 from tasks_app.models import Namespace, Task, TaskTag
-from tasks_app.shared.tags import decode_tags
 from tasks_app.states import LEASED, UNFINISHED, TaskState
 
 # The states that another filter implies, by its parameter and value. The tag's tasks in other states need not be read.

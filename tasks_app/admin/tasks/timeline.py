@@ -26,11 +26,11 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
     task_address,
 )
-from tasks_app.domain.tasks.controls import run_now
-from tasks_app.domain.tasks.unknown.incidents import reported_loss
-from tasks_app.domain.tasks.unknown.inquiries.status import is_being_checked
-from tasks_app.domain.tasks.workflows import step_records
-from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
+from tasks_app.domain.controls import run_now
+from tasks_app.domain.inquiries.status import is_being_checked
+from tasks_app.domain.unknown.incidents import reported_loss
+from tasks_app.domain.workflows import step_records
+from tasks_app.domain.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text
 from tasks_app.models import Attempt, AuditEntry, Step, Task, Wait
 from tasks_app.rules.restores import RESTORED

@@ -25,11 +25,11 @@ from tasks_app.admin.lists.paging import scan_of
 from tasks_app.admin.task_actions.resolve_selection import ResolveSelectionPage
 from tasks_app.admin.tasks.task_filters import HandlerFilter
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.core.records.late_attempts import reporting_workers
+from tasks_app.domain.inquiries.status import needs_person
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
-from tasks_app.domain.tasks.unknown import incidents
-from tasks_app.domain.tasks.unknown.incidents import Cause, Incident, UnknownTask
-from tasks_app.domain.tasks.unknown.inquiries.status import needs_person
+from tasks_app.domain.unknown import incidents
+from tasks_app.domain.unknown.incidents import Cause, Incident, UnknownTask
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Namespace, Task
 from tasks_app.states import AttemptState, TaskState

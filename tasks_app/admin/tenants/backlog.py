@@ -14,8 +14,9 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
 from tasks_app.admin.dashboard.index import tile_result
 from tasks_app.admin.dashboard.space import covers_every_tenant
+from tasks_app.domain import retention
 from tasks_app.domain.reports import attention, fairness
-from tasks_app.domain.upkeep import checks, retention
+from tasks_app.domain.upkeep import checks
 from tasks_app.observability import telemetry
 
 _RETAINED: Final = {

@@ -26,8 +26,8 @@ from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_tex
 from tasks_app.domain import deletion
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.reports import attention, queue_waits, statistics, throughput
-from tasks_app.domain.tasks.queries import wait_reasons
 from tasks_app.domain.tenants import queue_holds, queues
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.tenants.queues import QueueSettings

@@ -18,7 +18,7 @@ from tasks_app import limits
 from tasks_app.api.description.examples import EXAMPLES, instructions
 from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.api.description.schema_components.common import KEY
-from tasks_app.shared.declarations import Message
+from tasks_app.contract.declarations import Message
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, Schema, array_of, declared, described, integer, ref, response_object
 

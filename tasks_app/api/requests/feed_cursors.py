@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from tasks_app import ids
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.queries import event_feed, feed_gaps
-from tasks_app.domain.tasks.queries.event_feed import Place
+from tasks_app.domain.queries import event_feed, feed_gaps
+from tasks_app.domain.queries.event_feed import Place
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import parse_rfc3339

@@ -5,11 +5,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import parse_qs
 
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.errors import InvalidArgument
 from tasks_app.ids import is_id
 from tasks_app.instants import parse_rfc3339
 from tasks_app.limits import NAME_LENGTH_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.wire.json_fields import refusal
 
 _INTEGER = re.compile(r"-?(0|[1-9][0-9]{0,18})", re.ASCII)

@@ -9,17 +9,17 @@ from tasks_app.api.responses import shapes
 from tasks_app.api.responses.envelope import RawJson
 from tasks_app.api.responses.shapes import Document as Document
 from tasks_app.api.responses.shapes import write
+from tasks_app.domain.core.attempts.logs import AttemptLog
+from tasks_app.domain.core.records.late_attempts import is_still_reported
+from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission.batches import ItemResult, Verdict
+from tasks_app.domain.core.submission.submission import Receipt
 from tasks_app.domain.plans.plans import PlanView
+from tasks_app.domain.queries.reads import TaskView
+from tasks_app.domain.queries.wait_reasons import Waiting
 from tasks_app.domain.reports.keys import KeyReport
 from tasks_app.domain.reports.statistics import QueueStatistics
-from tasks_app.domain.tasks.attempts.logs import AttemptLog
-from tasks_app.domain.tasks.ordering.late_attempts import is_still_reported
-from tasks_app.domain.tasks.queries.reads import TaskView
-from tasks_app.domain.tasks.queries.wait_reasons import Waiting
-from tasks_app.domain.tasks.submission import batches
-from tasks_app.domain.tasks.submission.batches import ItemResult, Verdict
-from tasks_app.domain.tasks.submission.submission import Receipt
-from tasks_app.domain.tasks.unknown.incidents import UnknownTask
+from tasks_app.domain.unknown.incidents import UnknownTask
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step
 from tasks_app.rules.submission_request import CONTINUE

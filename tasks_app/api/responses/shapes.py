@@ -11,14 +11,14 @@ from msgspec import Meta, Raw, inspect
 
 from tasks_app import limits
 from tasks_app.api.responses.envelope import RawJson
-from tasks_app.domain.tasks.unknown.incidents import Cause
+from tasks_app.contract import declarations
+from tasks_app.contract.declarations import Id, Message, Name, Omittable, choice, doc, unwrapped
+from tasks_app.contract.task_fields import CONTINUE, HALT, Priority, Retry, StoredOptions
 from tasks_app.domain.tenants.queue_keys import KeyWeight
 from tasks_app.domain.tenants.queues import Limit, RetryPriorityName, StartRate, Weight
+from tasks_app.domain.unknown.incidents import Cause
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import FiringStatus
-from tasks_app.shared import declarations
-from tasks_app.shared.declarations import Id, Message, Name, Omittable, choice, doc, unwrapped
-from tasks_app.shared.task_fields import CONTINUE, HALT, Priority, Retry, StoredOptions
 from tasks_app.states import AttemptState, EventType, TaskState
 from tasks_app.wire.json_schema import ref
 

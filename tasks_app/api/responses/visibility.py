@@ -17,8 +17,8 @@ from tasks_app.api.responses.envelope import RawJson
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.plans.definitions import stored_definition
 from tasks_app.domain.plans.plans import PlanView
-from tasks_app.domain.tasks.queries.reads import TaskView
-from tasks_app.domain.tasks.queries.wait_reasons import Waiting
+from tasks_app.domain.queries.reads import TaskView
+from tasks_app.domain.queries.wait_reasons import Waiting
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
 from tasks_app.states import Action

@@ -16,14 +16,14 @@ from tasks_app.api.description.schema_components.common import (
     instant_of,
 )
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.domain.alerts import relaying
-from tasks_app.domain.alerts.channels import CLAIM_SECONDS
-from tasks_app.domain.alerts.problems import Kind
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Message,
     Omittable,
     choice,
 )
+from tasks_app.domain.alerts import relaying
+from tasks_app.domain.alerts.channels import CLAIM_SECONDS
+from tasks_app.domain.alerts.problems import Kind
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, array_of, described, ref, response_object
 

@@ -20,15 +20,7 @@ from tasks_app.api.description.schema_components.common import (
 )
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
-from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
-from tasks_app.domain.tasks.controls import bulk_cancellation
-from tasks_app.domain.tasks.controls.bulk_cancellation import Position
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
-from tasks_app.errors import InvalidArgument
-from tasks_app.instants import format_rfc3339
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Id,
     Message,
     Name,
@@ -37,7 +29,15 @@ from tasks_app.shared.declarations import (
     count,
     doc,
 )
-from tasks_app.shared.task_fields import Priority, QueueChoice
+from tasks_app.contract.task_fields import Priority, QueueChoice
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.cancels.cancellation import CANCELABLE
+from tasks_app.domain.controls import bulk_cancellation
+from tasks_app.domain.controls.bulk_cancellation import Position
+from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.workflows.trees import Cancel, Cancellations, Outcome, Scope
+from tasks_app.errors import InvalidArgument
+from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action, TaskState
 from tasks_app.wire.json_schema import ref
 

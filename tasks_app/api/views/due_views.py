@@ -12,15 +12,15 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.domain.tasks.controls import postponed
-from tasks_app.domain.tasks.queries import due_work, ready_handlers
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Id,
     Message,
     Name,
     count,
 )
-from tasks_app.shared.task_fields import Delay
+from tasks_app.contract.task_fields import Delay
+from tasks_app.domain.controls import postponed
+from tasks_app.domain.queries import due_work, ready_handlers
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, array_of, integer, one_of, page, ref, response_object
 

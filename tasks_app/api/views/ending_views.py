@@ -15,8 +15,7 @@ from tasks_app.api.description.schema_components.common import (
     STATE,
 )
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.domain.tasks.ledger import watches
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Fault,
     Id,
     Message,
@@ -25,7 +24,8 @@ from tasks_app.shared.declarations import (
     choice,
     count,
 )
-from tasks_app.shared.endings import ENDINGS_MAX, FAILURES_MAX, HANDLERS_MAX, WATCH_PERIOD, EndingKind
+from tasks_app.contract.endings import ENDINGS_MAX, FAILURES_MAX, HANDLERS_MAX, WATCH_PERIOD, EndingKind
+from tasks_app.domain.core.ledger import watches
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, array_of, described, nullable, ref, response_object
 

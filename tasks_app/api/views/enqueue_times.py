@@ -11,7 +11,7 @@ from django.http import HttpRequest
 
 from tasks_app.api.description.openapi import Parameter
 from tasks_app.api.requests.context import header_values
-from tasks_app.domain.tasks.cancels.standing_cancels import clock_correction
+from tasks_app.domain.cancels.standing_cancels import clock_correction
 from tasks_app.errors import InvalidArgument
 from tasks_app.wire.json_schema import STRING
 

@@ -13,9 +13,9 @@ from tasks_app.api.requests.feed_cursors import AFTER_DESCRIPTION, NOW, Start, f
 from tasks_app.api.responses.documents import Document, event_document, log_document
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.queries import event_feed, feed_gaps
-from tasks_app.domain.tasks.queries.event_feed import Place
+from tasks_app.domain.core.attempts import logs
+from tasks_app.domain.queries import event_feed, feed_gaps
+from tasks_app.domain.queries.event_feed import Place
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event, FeedEntryKind

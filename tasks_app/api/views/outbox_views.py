@@ -20,22 +20,22 @@ from rest_framework.request import Request
 from tasks_app.api.description.openapi import Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.views.task_views import TaskEndpoint
-from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery, OutboxRows
-from tasks_app.domain.tasks.cancels import merged_calls
-from tasks_app.domain.tasks.controls.relayed_cancels import RelayedCancel, cancel_for_relay
-from tasks_app.domain.tasks.queries import reads
-from tasks_app.domain.tasks.workflows.children import flows_among
-from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.domain.upkeep.retention import generated_keys
-from tasks_app.errors import InvalidArgument
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Message,
     count,
 )
-from tasks_app.shared.outbox.commands import CANCELS_MAX
-from tasks_app.shared.outbox.pruning import KEYS_MAX
-from tasks_app.shared.outbox.rows import BODY_BYTES_MAX, Answer, Status
-from tasks_app.shared.outbox.tree_cancels import CancelAnswer
+from tasks_app.contract.outbox.commands import CANCELS_MAX
+from tasks_app.contract.outbox.pruning import KEYS_MAX
+from tasks_app.contract.outbox.rows import BODY_BYTES_MAX, Answer, Status
+from tasks_app.contract.outbox.tree_cancels import CancelAnswer
+from tasks_app.domain.controls.relayed_cancels import RelayedCancel, cancel_for_relay
+from tasks_app.domain.merging import merged_calls
+from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery, OutboxRows
+from tasks_app.domain.queries import reads
+from tasks_app.domain.retention import generated_keys
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows.children import flows_among
+from tasks_app.errors import InvalidArgument
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import (
     BOOLEAN,

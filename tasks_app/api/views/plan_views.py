@@ -18,12 +18,7 @@ from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import firing_document
 from tasks_app.api.responses.envelope import RawJson
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
-from tasks_app.domain import deletion
-from tasks_app.domain.plans import editing, firing, plans, refreshing, sources, syncing
-from tasks_app.domain.plans.definitions import PlanDefinition, read_definition, with_queue_id
-from tasks_app.domain.plans.task_history import DeclaredTask
-from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Id,
     Message,
     Name,
@@ -34,7 +29,12 @@ from tasks_app.shared.declarations import (
     doc,
     part_of,
 )
-from tasks_app.shared.task_fields import TaskRequest
+from tasks_app.contract.task_fields import TaskRequest
+from tasks_app.domain import deletion
+from tasks_app.domain.plans import editing, firing, plans, refreshing, sources, syncing
+from tasks_app.domain.plans.definitions import PlanDefinition, read_definition, with_queue_id
+from tasks_app.domain.plans.task_history import DeclaredTask
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import read_structure
 from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object

@@ -14,20 +14,20 @@ from tasks_app.api.description.schema_components.common import (
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import key_document, queue_document, statistics_document
-from tasks_app.domain import deletion
-from tasks_app.domain.limits.key_gates import KeySettings
-from tasks_app.domain.reports import keys, statistics
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tenants import queue_holds, queue_keys, queues
-from tasks_app.domain.tenants.queue_keys import QueueKeyRequest
-from tasks_app.domain.tenants.queues import QueueOptions, QueueRequest, QueueSettings
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Message,
     Name,
     Omittable,
     Revision,
     doc,
 )
+from tasks_app.domain import deletion
+from tasks_app.domain.limits.key_gates import KeySettings
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.reports import keys, statistics
+from tasks_app.domain.tenants import queue_holds, queue_keys, queues
+from tasks_app.domain.tenants.queue_keys import QueueKeyRequest
+from tasks_app.domain.tenants.queues import QueueOptions, QueueRequest, QueueSettings
 from tasks_app.states import UNFINISHED, Action, TaskState
 from tasks_app.wire.json_schema import page, ref, response_object
 

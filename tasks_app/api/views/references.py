@@ -7,7 +7,7 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.domain.tasks.records import references
+from tasks_app.domain.core.records import references
 from tasks_app.errors import IdempotencyConflict, NotFound
 
 

@@ -14,10 +14,7 @@ from tasks_app.api.description.schema_components.common import (
 from tasks_app.api.responses.documents import batch_document
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
-from tasks_app.domain.tasks.controls import bulk_replay, replays
-from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria
-from tasks_app.errors import InvalidArgument
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Id,
     Message,
     Name,
@@ -28,7 +25,10 @@ from tasks_app.shared.declarations import (
     count,
     doc,
 )
-from tasks_app.shared.task_fields import Delay, QueueChoice
+from tasks_app.contract.task_fields import Delay, QueueChoice
+from tasks_app.domain.controls import bulk_replay, replays
+from tasks_app.domain.controls.bulk_replay import ReplayCriteria
+from tasks_app.errors import InvalidArgument
 from tasks_app.states import REPLAYABLE, Action, TaskState
 from tasks_app.wire.json_schema import ref, response_object
 

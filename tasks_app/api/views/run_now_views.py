@@ -22,16 +22,16 @@ from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.views.cancel_views import Selection
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import TaskEndpoint
-from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.controls import bulk_actions, run_now
-from tasks_app.instants import format_rfc3339
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Message,
     Omittable,
     Revision,
     doc,
     printable,
 )
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.controls import bulk_actions, run_now
+from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import ref, response_object
 

@@ -10,8 +10,8 @@ from tasks_app.api.description.schema_components.common import COUNT
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import Document, task_summary
+from tasks_app.domain.queries import reads
 from tasks_app.domain.reports import halts
-from tasks_app.domain.tasks.queries import reads
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import described, page, ref, response_object

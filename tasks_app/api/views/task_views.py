@@ -42,22 +42,7 @@ from tasks_app.api.responses.documents import (
 )
 from tasks_app.api.views.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times, indexes_from_acceptance
 from tasks_app.api.views.references import accepts_reference
-from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
-from tasks_app.domain.tasks.attempts import history
-from tasks_app.domain.tasks.queries import reads, task_lists, wait_reasons
-from tasks_app.domain.tasks.queries.reads import TaskView
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.submission import batches
-from tasks_app.domain.tasks.submission.group_commit import accept_batched
-from tasks_app.domain.tasks.submission.submission import Receipt, Submission
-from tasks_app.domain.tasks.unknown import reconciliation
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows import children, signals, steps, trees
-from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
-from tasks_app.domain.tenants import queues
-from tasks_app.errors import InvalidArgument, NotFound
-from tasks_app.rules.submission_request import BatchRequest, SubmitRequest, digest, read_batch, read_task
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Fault,
     Message,
     Omittable,
@@ -68,8 +53,23 @@ from tasks_app.shared.declarations import (
     printable,
     size,
 )
-from tasks_app.shared.decoding import text_of
-from tasks_app.shared.task_fields import TaskRequest
+from tasks_app.contract.decoding import text_of
+from tasks_app.contract.task_fields import TaskRequest
+from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
+from tasks_app.domain.core import reconciliation
+from tasks_app.domain.core.attempts import history
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission.group_commit import accept_batched
+from tasks_app.domain.core.submission.submission import Receipt, Submission
+from tasks_app.domain.queries import reads, task_lists, wait_reasons
+from tasks_app.domain.queries.reads import TaskView
+from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.workflows import children, signals, steps, trees
+from tasks_app.domain.workflows.trees import Cancel, Scope
+from tasks_app.errors import InvalidArgument, NotFound
+from tasks_app.rules.submission_request import BatchRequest, SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
 from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
 from tasks_app.wire.trace_context import read_item_traceparents

@@ -13,10 +13,7 @@ from tasks_app.api.description.schema_components.common import (
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import TaskEndpoint
-from tasks_app.domain.tasks.cancels.merged_calls import Calls
-from tasks_app.domain.tasks.workflows import descendants, trees
-from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Id,
     Message,
     Name,
@@ -24,6 +21,9 @@ from tasks_app.shared.declarations import (
     Revision,
     doc,
 )
+from tasks_app.domain.merging.merged_calls import Calls
+from tasks_app.domain.workflows import descendants, trees
+from tasks_app.domain.workflows.trees import Cancel, Scope
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import ref, response_object
 

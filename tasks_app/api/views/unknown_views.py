@@ -14,13 +14,7 @@ from tasks_app.api.description.schema_components.common import (
 )
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses.documents import unknown_task_document
-from tasks_app.domain.tasks.controls import bulk_actions
-from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
-from tasks_app.domain.tasks.unknown.incidents import UnknownTask
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tenants import queues
-from tasks_app.errors import OrbitError
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Fault,
     Id,
     Message,
@@ -28,6 +22,12 @@ from tasks_app.shared.declarations import (
     choice,
     count,
 )
+from tasks_app.domain.controls import bulk_actions
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.unknown import bulk_reconciliation, incidents
+from tasks_app.domain.unknown.incidents import UnknownTask
+from tasks_app.errors import OrbitError
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, page, ref
 

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from tasks_app.contract import notifications
 from tasks_app.databases.backend import Channel
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.shared import notifications
 
 if TYPE_CHECKING:
     from tasks_app.databases.postgresql.base import DatabaseWrapper

@@ -10,7 +10,7 @@ adds it to the queries that should use the index, and so the other queries canno
 
 from typing import Final
 
-from tasks_app.shared import tag_index
+from tasks_app.contract import tag_index
 
 # Conditions that hold for every row, and that only `hint` adds to a query.
 _HINT_CONDITIONS: Final = {

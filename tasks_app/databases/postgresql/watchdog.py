@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from tasks_app.contract.watchdog import Request, Watchdog
 from tasks_app.databases.postgresql.drivers import Connection, driver
-from tasks_app.shared.watchdog import Request, Watchdog
 
 logger = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from django.db.models import Count, Max, QuerySet
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports import halts
-from tasks_app.domain.tasks.unknown.incidents import PAGE_PATH, Cause, Incident, open_incidents
+from tasks_app.domain.unknown.incidents import PAGE_PATH, Cause, Incident, open_incidents
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import Namespace, Queue, Task, TaskSequence
 from tasks_app.states import TaskState

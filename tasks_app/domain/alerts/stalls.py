@@ -11,9 +11,9 @@ from django.conf import settings
 
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.alerts.problems import NAMES_MAX, Problem
+from tasks_app.domain.queries.ready_reasons import explain_ready
+from tasks_app.domain.queries.wait_reasons import Reason, has_worker
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
-from tasks_app.domain.tasks.queries.ready_reasons import explain_ready
-from tasks_app.domain.tasks.queries.wait_reasons import Reason, has_worker
 from tasks_app.domain.upkeep import observation
 from tasks_app.instants import US_PER_MS, from_datetime
 from tasks_app.models import Queue, Task

@@ -23,15 +23,15 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.controls import bulk_actions
+from tasks_app.domain.controls.bulk_actions import IsOver
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.submission.submission import Receipt
 from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
-from tasks_app.domain.tasks.controls import bulk_actions
-from tasks_app.domain.tasks.controls.bulk_actions import IsOver
-from tasks_app.domain.tasks.queries.replay_order import children_first
-from tasks_app.domain.tasks.submission.submission import Receipt
-from tasks_app.domain.tasks.unknown import bulk_reconciliation
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
+from tasks_app.domain.queries.replay_order import children_first
 from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.domain.unknown import bulk_reconciliation
+from tasks_app.domain.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import (
     IdempotencyConflict,
     InvalidArgument,

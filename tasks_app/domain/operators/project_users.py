@@ -6,10 +6,10 @@ from urllib.parse import quote
 
 from django.contrib.auth.models import Permission
 
+from tasks_app.contract.logins import Login, LoginRefused, Refusal
 from tasks_app.databases.transactions import run_idempotent_transaction
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.models import Application, BulkOperation
-from tasks_app.shared.logins import Login, LoginRefused, Refusal
 
 NAME_LENGTH_MAX: Final = 150
 _ORBIT_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app")

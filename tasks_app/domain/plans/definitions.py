@@ -8,13 +8,7 @@ from typing import Annotated, Final, Self
 from msgspec import Meta, structs
 
 from tasks_app import limits
-from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
-from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import InvalidArgument
-from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
-from tasks_app.rules.submission_request import SubmitRequest, request_of, semantic_fault, time_fault
-from tasks_app.shared.declarations import (
+from tasks_app.contract.declarations import (
     Fault,
     Message,
     Omittable,
@@ -25,7 +19,13 @@ from tasks_app.shared.declarations import (
     part_of,
     value_faults,
 )
-from tasks_app.shared.task_fields import TaskRequest
+from tasks_app.contract.task_fields import TaskRequest
+from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import InvalidArgument
+from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
+from tasks_app.rules.submission_request import SubmitRequest, request_of, semantic_fault, time_fault
 from tasks_app.states import Policy
 from tasks_app.wire.json_fields import error_of, read_structure
 from tasks_app.wire.strict_json import JsonNode, parse_document

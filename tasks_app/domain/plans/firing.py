@@ -23,12 +23,12 @@ from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, reading, run_transaction, violated
 from tasks_app.domain.audit import SYSTEM, Actor
+from tasks_app.domain.core.submission.submission import Accepted, IfHeld, Submission, accept
+from tasks_app.domain.merging.unique_keys import UniqueKeyHeld
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, require_not_deleted, unfinished_task
 from tasks_app.domain.plans.schedule import BadSchedule, Due, Misfire, Overlap, due
-from tasks_app.domain.tasks.queries.reads import TaskView
-from tasks_app.domain.tasks.submission.submission import Accepted, IfHeld, Submission, accept
-from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
+from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, OrbitError, Unavailable
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime

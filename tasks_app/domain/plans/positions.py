@@ -3,9 +3,9 @@
 import hashlib
 from collections.abc import Collection
 
+from tasks_app.contract.outbox.rows import Position
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx
-from tasks_app.shared.outbox.rows import Position
 
 _COLUMNS = ("schedule_id", "outbox_id", "outbox_position", "written_at", "updated_at")
 

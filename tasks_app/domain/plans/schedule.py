@@ -1,6 +1,6 @@
 """Computes when a plan fires.
 
-Cron expressions (see `tasks_app.shared.cron`) are evaluated in a time zone:
+Cron expressions (see `tasks_app.contract.cron`) are evaluated in a time zone:
 - A local time that does not exist (clocks go forward) fires once, after the gap.
 - A local time that occurs twice (clocks go back) fires once, at the first occurrence.
 - If the minute or hour field begins with `*`, every instant whose local time matches fires.
@@ -16,8 +16,8 @@ from enum import StrEnum
 from typing import Final
 
 from tasks_app import limits
+from tasks_app.contract import cron
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
-from tasks_app.shared import cron
 
 TIMES_PER_CALL_MAX: Final = 5_000  # the most fire times that one call of `due` processes
 

@@ -6,7 +6,7 @@ The sign is a task that a client has a receipt for, but that the database does n
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.domain.upkeep.retention import cutoff_of, short_history
+from tasks_app.domain.retention import cutoff_of, short_history
 from tasks_app.instants import from_datetime
 from tasks_app.models import Task
 from tasks_app.models.nodes import DatabaseIdentity, Node

@@ -8,14 +8,14 @@ from typing import Final
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.core.attempts.finishing import expire_lease
+from tasks_app.domain.core.ledger.restored import make_unknown, restore_error
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.rows import TaskRow, lock
 from tasks_app.domain.recovery.period import Fate, LostPeriod, fate_if_due
-from tasks_app.domain.tasks.attempts.finishing import expire_lease
-from tasks_app.domain.tasks.ledger.restored import make_unknown, restore_error
-from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, is_behind
-from tasks_app.domain.tasks.records.rows import TaskRow, lock
-from tasks_app.domain.tasks.workflows.steps import open_step_as_details
+from tasks_app.domain.sequences.sequences import IS_BEHIND_SQL, is_behind
 from tasks_app.domain.upkeep.checks import walk
+from tasks_app.domain.workflows.steps import open_step_as_details
 from tasks_app.models import Step
 from tasks_app.rules.restores import RESTORED
 from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepState, TaskState

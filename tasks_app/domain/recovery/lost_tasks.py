@@ -19,22 +19,22 @@ from django.conf import settings
 from msgspec import structs
 
 from tasks_app import ids
+from tasks_app.contract.generated_keys import is_outbox_key
+from tasks_app.contract.outbox.rows import Position
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.core.submission.outbox_requests import read_request, submission_of
+from tasks_app.domain.core.submission.submission import IfHeld, Submission, accept_some
+from tasks_app.domain.merging.unique_keys import MARK_DIGITS, mark_of, new_task_id
 from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod, fate_if_due
-from tasks_app.domain.tasks.submission.outbox_requests import read_request, submission_of
-from tasks_app.domain.tasks.submission.submission import IfHeld, Submission, accept_some
-from tasks_app.domain.tasks.submission.unique_keys import MARK_DIGITS, mark_of, new_task_id
+from tasks_app.domain.retention import cutoff_of, short_history
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.domain.upkeep.retention import cutoff_of, short_history
 from tasks_app.errors import OrbitError, Unavailable
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import IdempotencyRecord, Operation, Task
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times
-from tasks_app.shared.generated_keys import is_outbox_key
-from tasks_app.shared.outbox.rows import Position
 
 BATCH_ENTRIES: Final = 100
 

@@ -13,6 +13,7 @@ from typing import Final
 from django.db.models import QuerySet
 
 from tasks_app import ids
+from tasks_app.contract.fingerprints import CHECK_SECONDS
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.recovery import kept_tasks, lost_tasks, schedules
@@ -26,7 +27,6 @@ from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Attempt, BulkOperation, EventHead, Queue
 from tasks_app.models.nodes import DatabaseIdentity
-from tasks_app.shared.fingerprints import CHECK_SECONDS
 
 PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resume."
 

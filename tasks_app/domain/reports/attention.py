@@ -13,9 +13,9 @@ from django.db.models import F, Min, Model, Q, QuerySet
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
+from tasks_app.domain.core.records.wake_index import due_by_application
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.starvation import starving_priorities
-from tasks_app.domain.tasks.records.wake_index import due_by_application
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Application, HandlerPause, Namespace, Node, Plan, Queue, Task, Webhook
 from tasks_app.states import Policy

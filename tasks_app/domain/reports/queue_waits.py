@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.core.records.wake_index import after_bookmark
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks.records.wake_index import after_bookmark
 from tasks_app.models import Queue
 from tasks_app.states import Lane
 

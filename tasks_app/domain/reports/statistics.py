@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.core.records.wake_index import after_bookmark
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
 from tasks_app.domain.reports.starvation import starving_priorities
-from tasks_app.domain.tasks.records.wake_index import after_bookmark
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal

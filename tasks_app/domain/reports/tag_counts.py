@@ -10,10 +10,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from tasks_app.contract.tag_index import NOT_ENDED
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.tasks.records import tags
-from tasks_app.shared.tag_index import NOT_ENDED
+from tasks_app.domain.core.records import tags
 from tasks_app.states import FINAL_STATES, Lane, TaskState
 
 # How many rows with one `final_state` are counted, and how many are inspected. The namespaces share each limit equally.

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from tasks_app import ids, limits
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -17,7 +18,6 @@ from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Application, EventHead, Namespace, Queue, ResourceKey
 from tasks_app.rules.submission_request import priority_range
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Policy
 
 APPLICATION_QUOTAS: Final = ("max_unfinished", "max_running", "start_rate")

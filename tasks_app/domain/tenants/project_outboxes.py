@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from tasks_app.contract.fingerprints import Fingerprint
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import derived_credentials, token_digest
 from tasks_app.models import Namespace
-from tasks_app.shared.fingerprints import Fingerprint
 
 RELEASED: Final = ""  # in `Namespace.outbox`: the next project that starts a server gets the namespace
 

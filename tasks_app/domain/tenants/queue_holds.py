@@ -1,6 +1,7 @@
 """Lifts the hold of a queue or a fairness key at an operator's request."""
 
 from tasks_app import limits
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -11,7 +12,6 @@ from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Action
 
 

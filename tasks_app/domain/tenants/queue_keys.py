@@ -9,6 +9,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, UnsetType
 
 from tasks_app import limits
+from tasks_app.contract.declarations import Name, between, doc, value_faults
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -20,7 +21,6 @@ from tasks_app.domain.tenants.queues import Limit, Settings, StartRate
 from tasks_app.errors import limit_reached, require_length
 from tasks_app.models import FairnessKey
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.shared.declarations import Name, between, doc, value_faults
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import error_of
 

@@ -12,6 +12,8 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, astuple, replace
 
 from tasks_app import ids, limits
+from tasks_app.contract.declarations import Fault, Message, Name, between, choice, doc, value_faults
+from tasks_app.contract.task_fields import Priority
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -33,8 +35,6 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import FairnessKey, Namespace, Queue
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.shared.declarations import Fault, Message, Name, between, choice, doc, value_faults
-from tasks_app.shared.task_fields import Priority
 from tasks_app.states import Action, Policy, RetryPriority
 from tasks_app.wire.json_fields import error_of
 

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from django.conf import settings
 from django.db import ProgrammingError, connections
 
+from tasks_app.contract.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 from tasks_app.databases import transactions
 from tasks_app.databases.transactions import DATABASE, Tx, run_idempotent_transaction
 from tasks_app.domain.tenants.project_outboxes import RELEASED
@@ -22,7 +23,6 @@ from tasks_app.models.nodes import DatabaseIdentity
 from tasks_app.runtime import readiness
 from tasks_app.runtime.first_start import NOT_MIGRATED, first_start
 from tasks_app.runtime.readiness import DatabaseHeld
-from tasks_app.shared.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 
 logger = logging.getLogger(__name__)
 UNFINISHED_RECOVERY = "a recovery is unfinished: wait for orbit_recover, or run it again"

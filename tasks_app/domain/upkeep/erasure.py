@@ -10,16 +10,16 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
+from tasks_app.contract.sensitive import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
-from tasks_app.domain.tasks.controls.replays import was_undone
-from tasks_app.domain.tasks.ledger.watches import awaits_on_settled
-from tasks_app.domain.tasks.workflows.step_records import conceal
-from tasks_app.domain.tasks.workflows.steps import result_bytes
+from tasks_app.domain.controls.replays import was_undone
+from tasks_app.domain.core.ledger.watches import awaits_on_settled
+from tasks_app.domain.workflows.step_records import conceal
+from tasks_app.domain.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Ending, Erasure, Event, Inquiry, Step, Task, TaskLog
 from tasks_app.rules.attempt_items import error_json
-from tasks_app.shared.sensitive import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 BATCH: Final = 50

@@ -12,10 +12,10 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases.transactions import reading
-from tasks_app.domain.tasks.records.rows import TASK_COLUMNS, from_columns
+from tasks_app.domain.core.records.rows import TASK_COLUMNS, from_columns
+from tasks_app.domain.retention import cutoff_of, submissions_audited_from
 from tasks_app.domain.upkeep import sequences
 from tasks_app.domain.upkeep.checks import Finding, register, sql_list, walk, walk_resource_keys
-from tasks_app.domain.upkeep.retention import cutoff_of, submissions_audited_from
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import EVENTS_WITHOUT_REVISION, AttemptState, EventType, Lane, TaskState
 

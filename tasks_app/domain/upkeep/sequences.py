@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
+from tasks_app.domain.sequences.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
 from tasks_app.domain.upkeep.checks import Finding, walk
 
 # The sequence `s` with the head `t` is outdated if it has no recheck scheduled, and one of these is true:

@@ -27,7 +27,7 @@ from tasks_app import instants
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks.queries.event_feed import has_new_events, read_feed
+from tasks_app.domain.queries.event_feed import has_new_events, read_feed
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.webhooks.result_ids import result_id_of
 from tasks_app.instants import US_PER_MS, US_PER_SECOND

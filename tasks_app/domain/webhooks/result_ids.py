@@ -3,11 +3,11 @@
 import json
 from typing import Final
 
-from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
+from tasks_app.contract import celery_calls
+from tasks_app.contract.generated_keys import is_direct_key, label_of
+from tasks_app.domain.core.records.submitted_keys import idempotency_keys
 from tasks_app.ids import is_id
 from tasks_app.models import Task
-from tasks_app.shared import celery_calls
-from tasks_app.shared.generated_keys import is_direct_key, label_of
 
 _DJANGO_CALL: Final = {"args", "kwargs", "priority"}
 

@@ -8,16 +8,16 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from tasks_app import ids, instants
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed, require_own_namespace
-from tasks_app.domain.tasks.queries.event_feed import head_position
+from tasks_app.domain.queries.event_feed import head_position
 from tasks_app.domain.webhooks.deliveries import SENT_STATES, Delivery, owner_names, send
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX, WEBHOOKS_MAX
 from tasks_app.models import Namespace, Queue, Webhook
-from tasks_app.shared.declarations import printable_fault
 
 OVERLAP_SECONDS: Final = 24 * 3600
 

@@ -6,6 +6,7 @@ from typing import Any
 from django.contrib.auth.models import User
 from django.core.management.base import CommandError, CommandParser
 
+from tasks_app.contract.declarations import printable_fault
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS
 from tasks_app.domain.tenants.bootstrap import BootstrapRequest, Superuser, bootstrap
@@ -13,7 +14,6 @@ from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 from tasks_app.management.credential_files import write_credential_file
 from tasks_app.management.password_files import read_password
-from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Action, Policy
 
 ACTOR = audit.command("orbit_bootstrap")

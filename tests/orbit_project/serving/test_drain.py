@@ -6,7 +6,7 @@ from subprocess import TimeoutExpired
 
 import pytest
 
-from tasks_app.shared.stop_signals import DUPLICATE_SECONDS
+from tasks_app.contract.stop_signals import DUPLICATE_SECONDS
 from tests.orbit_project.serving.conftest import StartNode, head
 from tests.support.serving.raw_websockets import opened, read_close
 from tests.support.waiting import eventually

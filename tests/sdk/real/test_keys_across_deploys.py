@@ -5,12 +5,12 @@ from unittest.mock import patch
 import pytest
 
 from orbit_sdk import App, Config, Debounce, IdempotencyConflict, SubmitTask
+from orbit_sdk.contract.outbox.erasures import erased
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.shared.outbox.erasures import erased
 from tests.support.sdk.backend import BACKEND
 
 pytestmark = pytest.mark.django_db

@@ -3,7 +3,7 @@
 import pytest
 
 from orbit_sdk import ConfigError, OrbitClient, SubmitTask, Worker
-from orbit_sdk.limits import HELLO_HANDLERS_MAX
+from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.worker.handling.handlers import Handlers
 
 

@@ -13,7 +13,7 @@ import httpx2
 import pytest
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
-from orbit_sdk.shared.stop_signals import DUPLICATE_SECONDS
+from orbit_sdk.contract.stop_signals import DUPLICATE_SECONDS
 from tests.sdk.shell import ORBIT, Shell
 from tests.support.ports import free_port
 from tests.support.waiting import eventually

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import Context, TaskLogHandler, Worker
-from orbit_sdk.limits import LOG_BYTES_MAX
+from orbit_sdk.contract.limits import LOG_BYTES_MAX
 from orbit_sdk.worker.handling.logs import LogBuffer
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import run

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from orbit_sdk import ConfigError, Fail, Retry
-from orbit_sdk.shared.worker_frames import encode
+from orbit_sdk.contract.worker_frames import encode
 from orbit_sdk.worker.outcomes import Report, report_of_exception, report_of_result
 from tests.support import wire
 

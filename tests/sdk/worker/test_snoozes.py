@@ -8,7 +8,7 @@ from email.utils import format_datetime
 import pytest
 
 from orbit_sdk import ConfigError, Snooze, SubmitTask
-from orbit_sdk.shared.worker_frames import encode
+from orbit_sdk.contract.worker_frames import encode
 from orbit_sdk.testing import InMemoryOrbit, run_handler
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Report

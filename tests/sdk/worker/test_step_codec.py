@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from orbit_sdk.shared.gathers import GatherPart, part_name
+from orbit_sdk.contract.gathers import GatherPart, part_name
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.exception_records import record_of
 from orbit_sdk.worker.workflows.fingerprints import Fingerprint

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.claims.values import EmptyReason
+from tasks_app.domain.core.claims.values import EmptyReason
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import Tenant

@@ -4,7 +4,7 @@ import uuid
 from typing import Any
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.controls import replays
 from tests.tasks_app import factories as f
 
 

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.unknown.inquiries import answering, asking
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.inquiries import answering, asking
 from tasks_app.models import Handler
 from tasks_app.rules.attempt_items import Answer, Declaration, StartItem
 from tasks_app.rules.inquiries import Reply, Respondent

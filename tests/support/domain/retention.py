@@ -11,7 +11,7 @@ from django.db import connection
 
 from orbit_project.config.configuration import load
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.upkeep import retention
+from tasks_app.domain import retention
 from tasks_app.rules.endings import Report
 from tests.tasks_app import books
 from tests.tasks_app.factories import Tenant, finish, now, rows_of, run_one, submit

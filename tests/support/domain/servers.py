@@ -5,12 +5,12 @@ from collections.abc import Iterator
 import pytest
 
 from tasks_app import ids
+from tasks_app.contract.version import VERSION
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.fairness import deferred
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep.count_parts import PartUpkeep
 from tasks_app.models import Node
-from tasks_app.shared.version import VERSION
 from tests.tasks_app import factories as f
 
 HOUR_US = 3_600_000_000

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.submission import group_commit, submission
-from tasks_app.domain.tasks.submission.group_commit import accept_batched
-from tasks_app.domain.tasks.submission.submission import Accepted
+from tasks_app.domain.core.submission import group_commit, submission
+from tasks_app.domain.core.submission.group_commit import accept_batched
+from tasks_app.domain.core.submission.submission import Accepted
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.queries import event_feed
 from tests.support import engine, postgres_databases
 from tests.tasks_app import factories as f
 

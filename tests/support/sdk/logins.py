@@ -2,7 +2,7 @@
 
 import httpx2
 
-from orbit_sdk.shared.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign
+from orbit_sdk.contract.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign
 
 
 def login_result(url: str, keys: list[str]) -> str:

@@ -17,11 +17,11 @@ from orbit_sdk.simulation import store
 from orbit_sdk.simulation.dispatch import start_next
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims.values import Offer
-from tasks_app.domain.tasks.sweeps.sweeps import sweep_due
-from tasks_app.domain.tasks.unknown.inquiries import answering, asking
-from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims.values import Offer
+from tasks_app.domain.core.sweeps.sweeps import sweep_due
+from tasks_app.domain.inquiries import answering, asking
+from tasks_app.domain.workflows import children
 from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import Inquiry
 from tasks_app.rules.attempt_items import Answer, Declaration, ErrorReport, StartItem, StepEvent, Wait

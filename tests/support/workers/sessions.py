@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tasks_app.shared.worker_frames import DeclaredHandler
+from tasks_app.contract.worker_frames import DeclaredHandler
 from tests.tasks_app.factories import Tenant
 from workers_app import sessions
 from workers_app.models import WorkerSession

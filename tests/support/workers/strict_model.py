@@ -3,8 +3,8 @@
 import itertools
 from collections.abc import Sequence
 
-from tasks_app.domain.tasks.claims import yields
-from tasks_app.domain.tasks.claims.values import Candidate
+from tasks_app.domain.core.claims import yields
+from tasks_app.domain.core.claims.values import Candidate
 from tests.workers_app.strict_model import MAX_YIELDS, MIN_DELTA, QUEUES, ModelSession, ModelTask, StrictMachine
 from workers_app.claiming.tier_shares import Allocation, Credits
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks.cancels import standing_cancels
+from tasks_app.domain.cancels import standing_cancels
 from tests.support.database_proxy import DatabaseProxy
 from tests.support.domain.statement_count import statements
 from tests.tasks_app import factories

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tasks_app.domain.tasks.attempts import history
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.attempts import history
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tests.tasks_app import factories as f

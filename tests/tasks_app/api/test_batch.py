@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connection
 
 from tasks_app.api.views import task_views
-from tasks_app.domain.tasks.submission import batches, submission
+from tasks_app.domain.core.submission import batches, submission
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import Unavailable
 from tasks_app.models import Credential, CredentialQueue

@@ -7,11 +7,11 @@ import pytest
 from tasks_app.api.views import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import bulk_actions, bulk_cancellation
-from tasks_app.domain.tasks.queries import id_search
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.workflows import children, trees
-from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
+from tasks_app.domain.controls import bulk_actions, bulk_cancellation
+from tasks_app.domain.queries import id_search
+from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.workflows import children, trees
+from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.models import AuditEntry, Task
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState

@@ -17,7 +17,7 @@ from tasks_app.api import authentication
 from tasks_app.api.description.openapi import operation_of
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses.errors import STATUS
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.queries import reads
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import OrbitError
 from tasks_app.limits import BATCH_BODY_BYTES_MAX, BODY_BYTES_MAX

@@ -4,10 +4,10 @@ import pytest
 from django.utils import timezone
 
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.queries import due_work
-from tasks_app.domain.tasks.workflows import waits
-from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.queries import due_work
+from tasks_app.domain.workflows import waits
+from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.models import Handler, HandlerPause
 from tasks_app.rules.attempt_items import Declaration, StartItem
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of

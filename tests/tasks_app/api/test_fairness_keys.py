@@ -6,7 +6,7 @@ from urllib.parse import quote
 import pytest
 
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks.queries import id_search
+from tasks_app.domain.queries import id_search
 from tasks_app.models import Plan
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy

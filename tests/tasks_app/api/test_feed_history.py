@@ -13,7 +13,7 @@ from tasks_app.api.requests import long_polling
 from tasks_app.api.requests.feed_cursors import feed_cursor
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.webhooks import webhooks
 from tasks_app.models import Event
 from tests.support.domain.query_costs import assert_not_more, work_of

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.workflows.children import FLOW_HANDLER
 from tasks_app.errors import FailedPrecondition
 from tasks_app.states import TaskState
 from tests.support.api import Answer

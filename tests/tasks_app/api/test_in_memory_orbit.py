@@ -14,8 +14,8 @@ import pytest
 
 from orbit_sdk import ApiError, Debounce, RetryMode, RetryPolicy, SubmitTask
 from tasks_app.databases.transactions import reading
-from tasks_app.domain.tasks.sweeps.selection import BatchSelector
-from tasks_app.domain.tasks.workflows.waits import IDLE_RESTARTS_FREE
+from tasks_app.domain.core.sweeps.selection import BatchSelector
+from tasks_app.domain.workflows.waits import IDLE_RESTARTS_FREE
 from tasks_app.instants import from_datetime
 from tests.support.sdk.two_orbits import PLAIN, QUEUE, RECONCILE_AFTER_SECONDS, RECONCILING, Clock, InMemory, OnServer
 from tests.tasks_app import factories as f
@@ -34,8 +34,8 @@ def clock(database: None, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Clo
     with reading() as tx:
         monkeypatch.setattr(type(tx.dialect), "now_us_sql", None)
     monkeypatch.setattr("tasks_app.databases.transactions.process_now_us", lambda: clock.now_us)
-    monkeypatch.setattr("tasks_app.domain.tasks.sweeps.sweeps._selector", BatchSelector())
-    monkeypatch.setattr("tasks_app.domain.tasks.ordering.stopping.RECHECK_US", 0)
+    monkeypatch.setattr("tasks_app.domain.core.sweeps.sweeps._selector", BatchSelector())
+    monkeypatch.setattr("tasks_app.domain.merging.stopping.RECHECK_US", 0)
     monkeypatch.setattr("tasks_app.limits.RETRY_JITTER_RATIO", 0)
     settings.ORBIT = replace(settings.ORBIT, lease_ms=DAY_MS, finish_grace_ms=DAY_MS, max_losses=100)
     return clock

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks.records.references import reference_of
+from tasks_app.domain.core.records.references import reference_of
 from tasks_app.rules.debounce import Debounce
 from tests.support.domain.retention import count, prune
 from tests.support.domain.retention import in_days as in_days

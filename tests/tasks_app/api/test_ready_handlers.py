@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks.queries import ready_handlers
+from tasks_app.domain.queries import ready_handlers
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.support.domain.table_statistics import analyze_tables, misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.records import references
+from tasks_app.domain.core.records import references
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller

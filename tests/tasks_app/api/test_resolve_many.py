@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from tasks_app.api.views import unknown_views
-from tasks_app.domain.tasks.unknown import bulk_reconciliation
-from tasks_app.domain.tasks.unknown.reconciliation import Decision, reconcile
+from tasks_app.domain.core.reconciliation import Decision, reconcile
+from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
 from tests.admin.world import World

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks.controls import run_now
+from tasks_app.domain.controls import run_now
 from tasks_app.models import AuditEntry
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode, TaskState

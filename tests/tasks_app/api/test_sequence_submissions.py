@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks.submission import batches
+from tasks_app.domain.core.submission import batches
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

@@ -2,11 +2,11 @@
 
 import pytest
 
+from tasks_app.domain.core.dispatch import run_cycle
+from tasks_app.domain.queries import due_work
+from tasks_app.domain.queries.wait_reasons import Reason, explain
 from tasks_app.domain.recovery import kept_tasks
 from tasks_app.domain.recovery.period import LostPeriod
-from tasks_app.domain.tasks.dispatch import run_cycle
-from tasks_app.domain.tasks.queries import due_work
-from tasks_app.domain.tasks.queries.wait_reasons import Reason, explain
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.models import FairnessKey
 from tasks_app.rules.attempt_items import Answer, Hold, Snooze, StartItem

@@ -8,12 +8,12 @@ import pytest
 from django.apps import apps
 from django.db import connection
 
-from tasks_app.domain.tasks.cancels.standing_cancels import Criteria
-from tasks_app.domain.tasks.queries import id_search, task_lists
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.submission import submission
+from tasks_app.contract import tag_index
+from tasks_app.domain.cancels.standing_cancels import Criteria
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.queries import id_search, task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.models import StandingCancel, Task, TaskTag
-from tasks_app.shared import tag_index
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, statements, work_of
 from tests.support.domain.retention import in_days as in_days

@@ -10,8 +10,8 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_project.serving.front import long_polls
 from tasks_app.api.requests import long_polling
-from tasks_app.domain.tasks.queries import id_search, task_lists
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
+from tasks_app.domain.queries import id_search, task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import TaskState
 from tests.support.domain.failures import failed

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.records.references import reference_of
+from tasks_app.domain.core.records.references import reference_of
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller

@@ -13,9 +13,9 @@ import pytest
 from django.urls import resolve
 
 from lifecycle_app.states import Decision
-from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.queries import id_search
-from tasks_app.domain.tasks.workflows import trees
+from tasks_app.domain.core.attempts import logs
+from tasks_app.domain.queries import id_search
+from tasks_app.domain.workflows import trees
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState
@@ -292,7 +292,7 @@ def test_a_conflict_names_only_what_is_in_the_scope(caller: Caller, outside: str
 def test_a_holder_of_a_resource_key_outside_the_scope_is_only_counted(
     tenant: Tenant, caller: Caller, outside: str, scoped: Caller, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("tasks_app.domain.tasks.queries.wait_reasons._workers_of", None)
+    monkeypatch.setattr("tasks_app.domain.queries.wait_reasons._workers_of", None)
     holder = f.id_of(running_in(tenant, outside, resource_key="disk"))
     task_id = f.submit(tenant, resource_key="disk")
     assert caller.task(task_id)["waiting"]["detail"]["holders"] == [holder]

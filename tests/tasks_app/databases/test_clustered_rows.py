@@ -6,10 +6,10 @@ A planner assumes that matches are spread evenly, and so expects to find them ea
 import pytest
 
 from tasks_app.domain.alerts import sending
+from tasks_app.domain.controls import bulk_replay
+from tasks_app.domain.queries import event_feed, task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.reports import attention
-from tasks_app.domain.tasks.controls import bulk_replay
-from tasks_app.domain.tasks.queries import event_feed, task_lists
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tests.support.domain.query_costs import rows_by_packet
 from tests.support.domain.table_statistics import analyze_tables, discard_rows_and_statistics
 from tests.tasks_app import factories as f

@@ -7,10 +7,10 @@ from django.db import OperationalError, connection
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.controls import bulk_replay
+from tasks_app.domain.core.submission import admission
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks.controls import bulk_replay
-from tasks_app.domain.tasks.submission import admission
-from tasks_app.domain.tasks.workflows import signals
+from tasks_app.domain.workflows import signals
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import ResourceKey
 from tasks_app.states import TaskState

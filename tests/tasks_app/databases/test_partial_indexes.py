@@ -10,13 +10,13 @@ from django.db import IntegrityError, connection, connections
 from django.db.models.signals import pre_migrate
 
 from orbit_sdk.contrib.django.migrations import _waits
+from tasks_app.contract import online_indexes
+from tasks_app.contract.migration_waits import WaitReporter
+from tasks_app.contract.online_indexes import OnlineIndexes
+from tasks_app.domain.queries import task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks.queries import task_lists
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.models import ActorKind, AuditEntry
-from tasks_app.shared import online_indexes
-from tasks_app.shared.migration_waits import WaitReporter
-from tasks_app.shared.online_indexes import OnlineIndexes
 from tasks_app.states import TaskState
 from tests.orbit_project.interrupted_migrate import Interrupted, Interruption
 from tests.support import engine
@@ -47,7 +47,7 @@ def used_tables(tenant):
 @pytest.fixture
 def large_tables(used_tables, monkeypatch):
     monkeypatch.setattr(online_indexes, "SMALL_TABLE_BYTES", 0)
-    monkeypatch.setattr("orbit_sdk.shared.online_indexes.SMALL_TABLE_BYTES", 0)
+    monkeypatch.setattr("orbit_sdk.contract.online_indexes.SMALL_TABLE_BYTES", 0)
 
 
 def run(step):
@@ -150,7 +150,7 @@ def test_dropping_the_constraint_gives_way_to_a_transaction_and_tries_again(used
         other.set_autocommit(False)
         other.cursor().execute(f"SELECT FROM {OF_OUTBOX.ENTRIES}")
         clock = Mock(monotonic=lambda: 0, sleep=Mock(side_effect=lambda _: other.rollback()))
-        monkeypatch.setattr("orbit_sdk.shared.migration_waits.time", clock)
+        monkeypatch.setattr("orbit_sdk.contract.migration_waits.time", clock)
         monkeypatch.setattr(_waits, "LOCK_TIMEOUT_MS", 10)
         monkeypatch.setattr(connections["default"], "execute_wrappers", [])
         app = apps.get_app_config("orbit_outbox")

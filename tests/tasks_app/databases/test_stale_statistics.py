@@ -10,14 +10,14 @@ from orbit_project.serving.front import long_poll_changes
 from orbit_project.serving.front.long_polls import Wait
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.attempts import attempts, history
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.queries import event_feed, task_lists, wait_reasons
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.workflows import descendants, steps
-from tasks_app.domain.tasks.workflows.trees import Scope
-from tasks_app.domain.upkeep import retention
+from tasks_app.domain import retention
+from tasks_app.domain.core.attempts import attempts, history
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.queries import event_feed, task_lists, wait_reasons
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.webhooks import deliveries
+from tasks_app.domain.workflows import descendants, steps
+from tasks_app.domain.workflows.trees import Scope
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import rows_by_packet, statements

@@ -16,10 +16,10 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.alerts import channels, destinations, problems
 from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.alerts.sending import Alerts
-from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.records.rows import lock_own
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.records.rows import lock_own
+from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import Inquiry, Observation
 from tasks_app.rules.attempt_items import error_json

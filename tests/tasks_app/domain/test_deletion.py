@@ -10,10 +10,10 @@ from django.db import connection
 from tasks_app import limits
 from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.submission import inserts
 from tasks_app.domain.plans import firing, plans, syncing
 from tasks_app.domain.reports import attention
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.submission import inserts
 from tasks_app.domain.tenants import credentials, queues
 from tasks_app.domain.upkeep import observation
 from tasks_app.errors import FailedPrecondition, NotFound, QueueFull

@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.submission import registry
-from tasks_app.domain.tasks.sweeps import key_rechecks, sweeps
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.submission import registry
+from tasks_app.domain.core.sweeps import key_rechecks, sweeps
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
 from tasks_app.rules.endings import Report

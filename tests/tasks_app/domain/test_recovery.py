@@ -13,18 +13,20 @@ from django.db import connection
 from lifecycle_app.domain.ownership import Owner, beat
 from orbit_project.management.commands.orbit_recover import Command
 from tasks_app import ids
+from tasks_app.contract.fingerprints import OUTBOX_VARIABLE, Fingerprint
+from tasks_app.contract.outbox.exports import ExportedEntry, write_export
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.alerts.problems import incidents_needing_person
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.records import references
+from tasks_app.domain.core.records.origins import new_origin
+from tasks_app.domain.core.submission import outbox_requests, submission
+from tasks_app.domain.inquiries import answering, asking, undeclared
 from tasks_app.domain.plans import firing
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import event_feed
-from tasks_app.domain.tasks.records import references
-from tasks_app.domain.tasks.records.origins import new_origin
-from tasks_app.domain.tasks.submission import outbox_requests, submission
-from tasks_app.domain.tasks.unknown.inquiries import answering, asking, undeclared
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.errors import FailedPrecondition, InvalidArgument
 from tasks_app.instants import format_rfc3339
@@ -33,8 +35,6 @@ from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Reply, Respondent
 from tasks_app.runtime.readiness import DatabaseHeld
-from tasks_app.shared.fingerprints import OUTBOX_VARIABLE, Fingerprint
-from tasks_app.shared.outbox.exports import ExportedEntry, write_export
 from tasks_app.states import UNFINISHED, Finding
 from tasks_app.states import TaskState as S
 from tests.support.domain import plans

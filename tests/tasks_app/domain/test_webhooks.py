@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from examples.webhook_receiver import is_genuine
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.reports import attention
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.webhooks import deliveries as webhook_deliveries
 from tasks_app.domain.webhooks import webhooks
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due, may_reach, signature

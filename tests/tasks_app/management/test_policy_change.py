@@ -7,8 +7,8 @@ import pytest
 
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
 from orbit_sdk.states import Policy
-from tasks_app.domain.tasks.controls.replays import replay
-from tasks_app.domain.tasks.sweeps.key_rechecks import recheck_resource_keys
+from tasks_app.domain.controls.replays import replay
+from tasks_app.domain.core.sweeps.key_rechecks import recheck_resource_keys
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.domain.upkeep import policy_change
 from tasks_app.errors import IdempotencyConflict

@@ -8,8 +8,8 @@ from ipaddress import ip_network
 
 import pytest
 
+from tasks_app.contract.version import VERSION
 from tasks_app.outbound.http_call import call_once
-from tasks_app.shared.version import VERSION
 from tests.support.domain.webhooks import deliver_due, end, make, time_passes
 from tests.support.receiver import Receiver
 from tests.tasks_app.factories import Tenant

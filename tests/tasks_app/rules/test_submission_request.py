@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks_app.contract.task_fields import TaskRequest
 from tasks_app.errors import InvalidArgument, PayloadTooLarge
 from tasks_app.instants import parse_rfc3339
 from tasks_app.rules.retries import NEVER, RetryPolicy
@@ -20,7 +21,6 @@ from tasks_app.rules.submission_request import (
     semantic_fault,
     time_fault,
 )
-from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import Policy, RetryMode
 from tasks_app.wire.strict_json import parse_document
 from tests.support.domain.failures import details_of

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint, HintKind, publish, subscribe
 from tests.tasks_app import factories as f

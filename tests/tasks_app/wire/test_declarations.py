@@ -7,9 +7,9 @@ import pytest
 from jsonschema import Draft202012Validator
 from msgspec import UNSET, Raw, UnsetType
 
+from tasks_app.contract.declarations import Fault, Id, Message, Name, Omittable, between, choice, count, doc, size
+from tasks_app.contract.decoding import text_of
 from tasks_app.errors import PayloadTooLarge
-from tasks_app.shared.declarations import Fault, Id, Message, Name, Omittable, between, choice, count, doc, size
-from tasks_app.shared.decoding import text_of
 from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.json_schema import declared
 from tasks_app.wire.strict_json import parse_document

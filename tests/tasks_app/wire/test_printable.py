@@ -6,7 +6,7 @@ import unicodedata
 
 import pytest
 
-from tasks_app.shared.declarations import printable_fault
+from tasks_app.contract.declarations import printable_fault
 
 
 def is_printable(text: str) -> bool:

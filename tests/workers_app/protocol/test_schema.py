@@ -5,7 +5,7 @@ from typing import get_args
 import pytest
 from jsonschema import Draft202012Validator
 
-from tasks_app.shared.worker_frames import WorkerMessage
+from tasks_app.contract.worker_frames import WorkerMessage
 from tests.support.json_documents import objects, resolve
 from tests.workers_app.protocol.frames import ATTEMPT_ID, CLIENT_FRAMES, fits_schema, held, with_items
 from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNSOLICITED, worker_asyncapi, worker_schema

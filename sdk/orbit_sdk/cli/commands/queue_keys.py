@@ -9,8 +9,8 @@ from orbit_sdk.cli.options import Cursor, Limit, QueueName
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.client.blocking import UNSET
+from orbit_sdk.contract.limits import KEY_WEIGHT_MAX, KEY_WEIGHT_MIN
 from orbit_sdk.encoding.names import checked_name
-from orbit_sdk.limits import KEY_WEIGHT_MAX, KEY_WEIGHT_MIN
 from orbit_sdk.models.queues import Queue, QueueKey
 from orbit_sdk.models.rates import rate_text
 

@@ -13,9 +13,9 @@ from orbit_sdk.cli.documents import parse_json, read_batch_file, read_task_file
 from orbit_sdk.cli.loading import load_task
 from orbit_sdk.cli.options import checked_wait
 from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.contract.limits import DEBOUNCE_WAIT_MS_MAX, HORIZON_MS_MAX
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.limits import DEBOUNCE_WAIT_MS_MAX, HORIZON_MS_MAX
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import SubmitTask

@@ -26,11 +26,11 @@ from orbit_sdk.cli.options import (
 )
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.tables import cell_text
+from orbit_sdk.contract.celery_calls import shown_payload
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
 from orbit_sdk.models.waits import describe_wait
-from orbit_sdk.shared.celery_calls import shown_payload
 from orbit_sdk.states import Decision, TaskState
 from orbit_sdk.tasks.controls import already_signaled, signal_key
 

@@ -14,7 +14,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from orbit_sdk import limits
 from orbit_sdk.client.answers import OK_OR_CREATED, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking_base import BlockingBase
@@ -23,6 +22,7 @@ from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks
 from orbit_sdk.client.reconciliations import reconcile_in_batches
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_ended, until_known
 from orbit_sdk.client.run_now import run_all_pages
+from orbit_sdk.contract import limits
 from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.encoding.wire import Answer, Call, check_id, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest

@@ -8,7 +8,7 @@ from django.core.checks import CheckMessage, Warning
 from django.db import connections
 
 from orbit_sdk.contrib.celery import isolation
-from orbit_sdk.contrib.django.checks import check_engine
+from orbit_sdk.contrib.django.checks.project import check_engine
 from orbit_sdk.contrib.django.outbox import entries
 
 

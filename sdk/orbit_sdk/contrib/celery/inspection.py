@@ -24,9 +24,9 @@ from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
 from orbit_sdk.contrib.celery.tenants import visible
-from orbit_sdk.contrib.django.heartbeat_files import HeartbeatFile
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.sharing.heartbeat_files import HeartbeatFile
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.worker.outcomes import Fail

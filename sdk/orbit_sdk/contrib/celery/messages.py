@@ -24,10 +24,10 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json as kombu_json
 
+from orbit_sdk.contract import celery_calls
+from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.safe_text import printable
-from orbit_sdk.limits import PAYLOAD_BYTES_MAX
-from orbit_sdk.shared import celery_calls
 
 VERSION = celery_calls.VERSION
 SECRECY = "orbit_secrecy"

@@ -19,6 +19,8 @@ from django.db.models import Min, Q, QuerySet
 from django.utils import timezone
 from kombu.utils import json as kombu_json
 
+from orbit_sdk.contract.outbox import tree_cancels
+from orbit_sdk.contract.outbox.commands import CANCELS_MAX
 from orbit_sdk.contrib.celery import bulk, deliveries, inspection, stages, tenants
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
@@ -27,8 +29,6 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.shared.outbox.commands import CANCELS_MAX
 
 _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is

@@ -13,11 +13,11 @@ from celery import Celery
 from celery.utils.saferepr import saferepr
 from kombu.exceptions import DecodeError
 
+from orbit_sdk.contract.celery_calls import REPRS, is_hiding, signatures_in
 from orbit_sdk.contrib.celery import published
 from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
 from orbit_sdk.contrib.celery.options import is_sensitive
 from orbit_sdk.contrib.celery.project import find_task
-from orbit_sdk.shared.celery_calls import REPRS, is_hiding, signatures_in
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.

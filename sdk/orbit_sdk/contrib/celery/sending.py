@@ -14,6 +14,7 @@ from celery import Celery
 from django.db import Error as DatabaseError
 from django.db import connections, transaction
 
+from orbit_sdk.contract.generated_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.contrib.celery import beat, origins, statements, tenants, workflow_ids
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
@@ -30,7 +31,6 @@ from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 

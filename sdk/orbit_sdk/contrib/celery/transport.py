@@ -10,6 +10,7 @@ from amqp.protocol import queue_declare_ok_t
 from celery.utils.nodenames import WORKER_DIRECT_QUEUE_FORMAT
 from kombu.transport import virtual
 
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.celery.broker import SCHEME
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.internals import ChannelHooks
@@ -17,7 +18,6 @@ from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.project import celery_app, require_django
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.version import VERSION
 
 EXCHANGE_TYPES = ("direct", "topic")
 

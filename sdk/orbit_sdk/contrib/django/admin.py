@@ -23,18 +23,18 @@ from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext, pgettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
+from orbit_sdk.contract.celery_calls import MESSAGE_MARK, SHOWN_MARK, hides_arguments
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.mounts import mounted_path, mounts
+from orbit_sdk.contrib.django.server.mounts import mounted_path, mounts
 from orbit_sdk.contrib.django.site import outbox_list
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import InvalidRequest, OrbitError
-from orbit_sdk.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK, hides_arguments
 from orbit_sdk.states import TaskState
+lazy from orbit_sdk.contract.outbox.erasures import is_sensitive
 lazy from orbit_sdk.contrib.django.outbox import entries as outbox
 lazy from orbit_sdk.contrib.django.site.access import role_of
 lazy from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
-lazy from orbit_sdk.shared.outbox.erasures import is_sensitive
 
 # Translate the model's labels. Migrations run with translations disabled, so they do not detect a change.
 OutboxEntry._meta.verbose_name = _("outbox entry")

@@ -39,10 +39,12 @@ class OrbitConfig(AppConfig):
         PROJECT_PARTS["records"] = f"{self.name}.atomic.records:ProjectRecords"
 
     def ready(self) -> None:
-        from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
+        from orbit_sdk.contrib.django.checks import link_checks as site_checks  # noqa: F401
+        from orbit_sdk.contrib.django.checks import (
+            node_checks,  # noqa: F401
+            project,  # noqa: F401 (registers them)
+        )
         from orbit_sdk.contrib.django.migrations._waits import report_waits
-        from orbit_sdk.contrib.django.server import checks as node_checks  # noqa: F401
-        from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
         from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 
         check_django()  # It warns if Django lacks a private name that Orbit uses.

@@ -1,6 +1,6 @@
 """Checks the settings of one `OrbitBackend`, for its methods `check` and `check_connection`.
 
-The checks that concern the project's tasks are in `checks.py`.
+The checks that concern the project's tasks are in `checks/project.py`.
 """
 
 from collections.abc import Iterator, Mapping

@@ -8,9 +8,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from orbit_sdk.contrib.django import signals
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining import submissions, tenant_activation, tenants
+from orbit_sdk.contrib.django.defining import signals, submissions, tenant_activation, tenants
 from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call

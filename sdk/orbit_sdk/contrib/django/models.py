@@ -9,8 +9,8 @@ from typing import Any, Self
 
 from django.db import models
 
-lazy from orbit_sdk.shared.outbox import old_rows
-lazy from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
+lazy from orbit_sdk.contract.outbox import old_rows
+lazy from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED
 
 # Without a settings module mypy cannot infer the types of fields.
 type Text = models.Field[str, str]

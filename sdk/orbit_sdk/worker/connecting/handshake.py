@@ -13,13 +13,13 @@ from websockets.typing import Subprotocol
 
 from orbit_sdk.client.proxies import proxy_errors, proxy_for
 from orbit_sdk.client.transport import host_header
+from orbit_sdk.contract.limits import FRAME_BYTES_MAX
+from orbit_sdk.contract.version import MIN_SERVER_VERSION, USER_AGENT
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response, is_login_page
 from orbit_sdk.errors import ConnectionLost, OrbitError
-from orbit_sdk.limits import FRAME_BYTES_MAX
-from orbit_sdk.shared.version import MIN_SERVER_VERSION, USER_AGENT
 from orbit_sdk.worker.running.system.forks import detach_on_fork
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from orbit_sdk.contract.driver_errors import code_of
 from orbit_sdk.internals.pymysql import owner_of_descriptor
-from orbit_sdk.shared.driver_errors import code_of
 
 VENDORS = ("postgresql", "mysql")
 

@@ -20,7 +20,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from orbit_sdk.shared.watchdog import Request
+from orbit_sdk.contract.watchdog import Request
 from orbit_sdk.worker.databases.sockets import watchdog
 lazy from orbit_sdk.worker.databases import drivers, pools, sockets
 lazy from orbit_sdk.worker.reporting.events import logger

@@ -5,7 +5,7 @@ import select
 import socket
 import sys
 
-from orbit_sdk.shared.watchdog import Watchdog, borrowed_socket
+from orbit_sdk.contract.watchdog import Watchdog, borrowed_socket
 
 KEEPALIVE_SECONDS = 10  # before the first probe, and between two of them
 KEEPALIVE_PROBES = 3

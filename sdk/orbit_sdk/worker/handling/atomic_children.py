@@ -6,10 +6,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from orbit_sdk.contract.tags import TAGS_MAX
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import Exhausted, FailedPrecondition, IdempotencyConflict, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
-from orbit_sdk.shared.tags import TAGS_MAX
 from orbit_sdk.worker.outcomes import Unknown
 from orbit_sdk.worker.workflows.children import Parent
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
+from orbit_sdk.contract.gathers import gather_key
 from orbit_sdk.errors import IdempotencyConflict, OrbitError
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
-from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.outcomes import ChildFailed, Fail
 from orbit_sdk.worker.workflows.cancellation import CancelCheck
 from orbit_sdk.worker.workflows.child_keys import ChildKeys

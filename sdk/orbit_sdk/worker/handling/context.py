@@ -17,10 +17,10 @@ from numbers import Real
 from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.client.driven import adrive, drive
+from orbit_sdk.contract.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.references import result_id_field
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
-from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
 from orbit_sdk.worker.handling.atomic import atomic_step

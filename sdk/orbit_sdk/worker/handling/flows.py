@@ -14,11 +14,11 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.encoding.typed_marks import is_wrapped, payload_of, unwrapped, wrapped
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import BatchItemError, FailedPrecondition
-from orbit_sdk.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler, RunIn

@@ -10,12 +10,12 @@ from datetime import timedelta
 from inspect import Parameter
 from typing import Any
 
+from orbit_sdk.contract.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.typed_json import Reader, TypeMismatch, reader_of
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.workflows.reconciling import accepts, checked_after_ms

@@ -9,10 +9,10 @@ The short result of a group is `{"$orbit.results_of": ids}`. `full_result` reads
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
+from orbit_sdk.contract.gathers import packed, unpacked
+from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.errors import InvalidRequest, OrbitError, PayloadTooLarge
-from orbit_sdk.limits import PAYLOAD_BYTES_MAX
-from orbit_sdk.shared.gathers import packed, unpacked
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 lazy from orbit_sdk.client.blocking import OrbitClient
 

@@ -10,8 +10,8 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
+from orbit_sdk.contract.limits import LOG_BYTES_MAX
 from orbit_sdk.encoding.safe_text import printable
-from orbit_sdk.limits import LOG_BYTES_MAX
 from orbit_sdk.worker.reporting.masking.scopes import masked
 from orbit_sdk.worker.reporting.observers import errors_printed
 

@@ -28,9 +28,9 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, NoReturn
 
+from orbit_sdk.contract.stop_signals import STOP_SIGNALS
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.internals.python import is_importing_main_module
-from orbit_sdk.shared.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
-from orbit_sdk.shared.version import VERSION
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.reporting.observers import errors_printed
 

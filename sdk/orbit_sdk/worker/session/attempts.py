@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
+from orbit_sdk.contract import worker_frames as frames
 from orbit_sdk.encoding.references import result_id_field
-from orbit_sdk.shared import worker_frames as frames
 from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Cancelled, Report
 

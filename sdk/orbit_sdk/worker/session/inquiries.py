@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from orbit_sdk.contract import server_frames, worker_frames
 from orbit_sdk.encoding.jsoncodec import Numbers
-from orbit_sdk.shared import server_frames, worker_frames
 from orbit_sdk.worker.session.messages import Request, Requests, members_of
 from orbit_sdk.worker.workflows.reconciling import Answer
 

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from orbit_sdk.contract import server_frames as frames
 from orbit_sdk.encoding.jsoncodec import Numbers
-from orbit_sdk.shared import server_frames as frames
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.session.attempt_events import result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport

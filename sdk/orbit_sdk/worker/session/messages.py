@@ -8,11 +8,16 @@ from typing import Any, TypeVar, get_args
 
 import msgspec
 
+from orbit_sdk.contract import server_frames, worker_frames
+from orbit_sdk.contract.decoding import text_of
+from orbit_sdk.contract.limits import (
+    FRAME_BYTES_MAX,
+    HELLO_HANDLERS_MAX,
+    INBOUND_FRAMES_IN_FLIGHT_MAX,
+    MESSAGE_ITEMS_MAX,
+)
+from orbit_sdk.contract.version import MIN_SERVER_VERSION, VERSION
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
-from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
-from orbit_sdk.shared import server_frames, worker_frames
-from orbit_sdk.shared.decoding import text_of
-from orbit_sdk.shared.version import MIN_SERVER_VERSION, VERSION
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.handlers import Reconciler
 from orbit_sdk.worker.handling.logs import LogBuffer

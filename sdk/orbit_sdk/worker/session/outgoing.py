@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice, takewhile
 
-from orbit_sdk.limits import MESSAGE_ITEMS_MAX
-from orbit_sdk.shared.worker_frames import Drain, Finish, Log, Release, Start, Step
+from orbit_sdk.contract.limits import MESSAGE_ITEMS_MAX
+from orbit_sdk.contract.worker_frames import Drain, Finish, Log, Release, Start, Step
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.messages import WINDOW_BYTES, Requests, finish_item, log_item, release_item, start_item
 

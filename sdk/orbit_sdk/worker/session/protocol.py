@@ -11,10 +11,10 @@ before another worker can get the task.
 import enum
 from collections import deque
 
+from orbit_sdk.contract import server_frames, worker_frames
+from orbit_sdk.contract.limits import FRAME_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.server_age import suggests_older_server
-from orbit_sdk.limits import FRAME_BYTES_MAX
-from orbit_sdk.shared import server_frames, worker_frames
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer

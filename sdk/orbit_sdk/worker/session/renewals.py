@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from orbit_sdk.shared.worker_frames import Renew
+from orbit_sdk.contract.worker_frames import Renew
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock

@@ -7,7 +7,7 @@ measured refill, so that a slow server does not look like a slow task.
 import math
 from collections import deque
 
-from orbit_sdk.limits import CAPACITY_MAX
+from orbit_sdk.contract.limits import CAPACITY_MAX
 
 WINDOW_SECONDS = 0.2  # The finish rate is measured over this period.
 FINISHES_MIN = 4  # With fewer in that period, the next finish is too hard to predict.

@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.encoding.wire import post
 from orbit_sdk.errors import OrbitError, PermissionDenied
-from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.running.background import JobFailed
 from orbit_sdk.worker.supervision.health import Health

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from typing import Self
 
+from orbit_sdk.contract.stop_signals import handle_stop_signals, stop_signals
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.shared.stop_signals import handle_stop_signals, stop_signals
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.pulse import Beat
 from orbit_sdk.worker.running.stuck import WorkerStuck

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS, request_stop, stop_signals
+from orbit_sdk.contract.stop_signals import SIGNAL_POLL_SECONDS, request_stop, stop_signals
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}

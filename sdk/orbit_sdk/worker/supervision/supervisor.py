@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from orbit_sdk.contract.stop_signals import stop_signals
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.pulse import Beat
 from orbit_sdk.worker.running.system.zombies import collecting_zombies

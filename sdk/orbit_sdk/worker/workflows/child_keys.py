@@ -5,9 +5,9 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from orbit_sdk.contract.gathers import key_prefix
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
-from orbit_sdk.shared.gathers import key_prefix
 from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.fingerprints import content_of, digest
 

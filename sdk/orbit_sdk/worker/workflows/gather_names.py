@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any
 
+from orbit_sdk.contract.gathers import part_name
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.gathers import part_name
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.fingerprints import Fingerprint
 from orbit_sdk.worker.workflows.gather_parts import GatherParts

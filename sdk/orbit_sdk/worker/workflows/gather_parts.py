@@ -7,8 +7,8 @@ that the server has written for a replay.
 from collections.abc import Mapping
 from typing import Any
 
+from orbit_sdk.contract.gathers import GatherPart, packed, part_name
 from orbit_sdk.encoding.jsoncodec import encode_text
-from orbit_sdk.shared.gathers import GatherPart, packed, part_name
 from orbit_sdk.worker.workflows.step_limits import has_room
 
 _RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from its children's ids.

@@ -4,10 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import IdempotencyConflict, PayloadTooLarge
-from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec

@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
+from orbit_sdk.contract.limits import STEP_RESULTS_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.limits import STEP_RESULTS_BYTES_MAX
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.work import Work

@@ -11,6 +11,7 @@ from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.values import unmarked
@@ -24,7 +25,6 @@ from orbit_sdk.errors import (
     OutcomeUnknown,
     PermissionDenied,
 )
-from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy

@@ -11,7 +11,7 @@ lazy from msgspec import Raw
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.outcomes import Report
-lazy from orbit_sdk.shared.worker_frames import ErrorReport, raw
+lazy from orbit_sdk.contract.worker_frames import ErrorReport, raw
 
 # The default and the maximum of `reconcile_after`.
 AFTER_MS_DEFAULT = 300_000

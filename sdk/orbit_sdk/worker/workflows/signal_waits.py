@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 
+from orbit_sdk.contract.limits import SIGNAL_NAME_LENGTH_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.journal import Journal

@@ -6,9 +6,9 @@ Otherwise Orbit could refuse the record of a gather or an atomic step that has a
 from collections.abc import Mapping
 from typing import Any
 
+from orbit_sdk.contract.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from orbit_sdk.encoding.jsoncodec import encode
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 

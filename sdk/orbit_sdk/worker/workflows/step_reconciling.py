@@ -10,11 +10,11 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Any, TypeGuard
 
+from orbit_sdk.contract.limits import RECONCILE_CALL_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.values import annotations_of, marked, restored
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import RECONCILE_CALL_BYTES_MAX
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone, accepts, checked_after_ms
 
 _CALL_LEVEL = 5  # How deeply the call is nested in the message `step`: {"items": [{"reconcile": {"call": …}}]}

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.errors import WaitTimeout
 from orbit_sdk.models.tasks import RetryPolicy

@@ -13,10 +13,10 @@ from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple, TypeGuard, TypeVar
 
+from orbit_sdk.contract.limits import SIGNAL_PREFIX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import SIGNAL_PREFIX
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.worker.databases.django_connections import has_own_transaction

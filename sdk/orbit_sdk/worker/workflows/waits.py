@@ -5,8 +5,8 @@ from concurrent.futures import Future
 from datetime import datetime, timedelta
 from typing import Any
 
+from orbit_sdk.contract.limits import WAIT_SIGNALS_MAX
 from orbit_sdk.encoding.instants import format_instant, parse_instant
-from orbit_sdk.limits import WAIT_SIGNALS_MAX
 from orbit_sdk.worker.outcomes import Suspended
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.journal import Journal, kind_changed

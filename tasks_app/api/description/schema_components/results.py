@@ -12,7 +12,7 @@ from tasks_app.api.description.schema_components.common import (
 )
 from tasks_app.domain.plans.definitions import Definition
 from tasks_app.domain.plans.plans import BlockReason
-from tasks_app.domain.tasks.queries.wait_reasons import Reason
+from tasks_app.domain.queries.wait_reasons import Reason
 from tasks_app.states import FINAL_STATES, TaskState
 from tasks_app.wire.json_schema import (
     BOOLEAN,

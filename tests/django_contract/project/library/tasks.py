@@ -12,8 +12,8 @@ from django.tasks import signals, task
 
 from library.models import Note
 from orbit_sdk import Fail, Retry, Unknown
+from orbit_sdk.contract.limits import RESULT_BYTES_MAX
 from orbit_sdk.contrib.django import task as orbit_task
-from orbit_sdk.limits import RESULT_BYTES_MAX
 
 ALL_SIGNALS = [signals.task_enqueued, signals.task_started, signals.task_finished]
 VALUES = {

@@ -2,7 +2,7 @@ import asyncio
 import signal
 import sys
 import threading
-from tasks_app.shared import stop_signals
+from tasks_app.contract import stop_signals
 
 number, stop_signals.DUPLICATE_SECONDS = map(int, sys.argv[1:])
 signal.signal(number, signal.SIG_DFL)

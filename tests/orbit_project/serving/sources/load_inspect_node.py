@@ -28,10 +28,10 @@ work = {loop.name: loop._work for loop in instances["Loop"]}
 with patch("tasks_app.domain.plans.firing.fire_due", return_value=0) as fire_due:
     work["plans"]()
     loads["fire_due"] = fire_due.call_args.args
-with patch("tasks_app.domain.tasks.sweeps.sweeps.sweep_due") as sweep_due:
+with patch("tasks_app.domain.core.sweeps.sweeps.sweep_due") as sweep_due:
     work["sweep"]()
     loads["sweep_due"] = sweep_due.call_args.args
-with patch("tasks_app.domain.tasks.sweeps.sweeps.sweep_due") as sweep_due:
+with patch("tasks_app.domain.core.sweeps.sweeps.sweep_due") as sweep_due:
     asyncio.run(instances["Yields"][0]._requeue_after_delay("application"))
     loads["Yields"] = sweep_due.call_args.args
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from orbit_sdk.contrib.django.checks import check_celery_app
+from orbit_sdk.contrib.django.checks.project import check_celery_app
 from tests.support.sdk import celery_senders
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from orbit_sdk.shared.celery_calls import SHOWN_MARK, celery_call, shown_payload
+from orbit_sdk.contract.celery_calls import SHOWN_MARK, celery_call, shown_payload
 from tests.sdk.contrib.celery.crashing_project import Driver
 from tests.support.programs import program_source
 from tests.support.sdk.celery_project import celery_project

@@ -18,6 +18,7 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import override_settings
 
 from orbit_sdk import ApiError, InvalidRequest, Policy, SubmitTask, TaskState, WaitTimeout
+from orbit_sdk.contract.limits import RESULT_BYTES_MAX
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -28,7 +29,6 @@ from orbit_sdk.contrib.django.server.connection import needs_development_node
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
-from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.in_turn import in_turn
 from tests.support.sdk.backend import fresh_tasks, sent, settings_of

@@ -10,8 +10,9 @@ from django.db import OperationalError, connection
 from django.test import override_settings
 
 from orbit_sdk import App, ConfigError, ConnectionLost
-from orbit_sdk.contrib.django import OrbitBackend, checks, task
-from orbit_sdk.contrib.django.checks import check_outbox_engine
+from orbit_sdk.contract.limits import HELLO_QUEUES_MAX
+from orbit_sdk.contrib.django import OrbitBackend, task
+from orbit_sdk.contrib.django.checks.project import _check_schedules, check_outbox_engine
 from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.server import discovery
@@ -19,7 +20,6 @@ from orbit_sdk.contrib.django.worker import polling
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.task_worker import discover, register, task_worker
 from orbit_sdk.errors import api_error
-from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers
 from tests.support.sdk.backend import BACKEND, fresh_tasks, settings_of
@@ -51,7 +51,7 @@ def test_a_scheduled_task_whose_key_needs_arguments_is_named(is_django_task, set
         app.task(name="shop.report", **options)(report)
         project.apps.append(app)
 
-    (warning,) = checks._check_schedules(project)
+    (warning,) = _check_schedules(project)
 
     assert warning.msg.startswith("shop.report: the function in fairness_key needs arguments")
     with pytest.raises(ConfigError, match=r"^shop\.report: the fairness_key function failed"):

@@ -11,16 +11,16 @@ from django.db import OperationalError, connection, connections
 from django.db.models.functions import Now
 
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django.leases import Lease, job_name
+from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay import turns
 from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
 from orbit_sdk.contrib.django.worker.polling import in_turn
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.running.background import in_background
 from tests.support.sdk.backend import aliases
@@ -90,7 +90,7 @@ def test_a_job_that_fails_keeps_running_until_another_process_takes_it():
 
 
 def test_an_idle_job_has_a_holder_again_after_a_database_outage(monkeypatch):
-    monkeypatch.setattr("orbit_sdk.contrib.django.leases.TERM_SECONDS", 0)
+    monkeypatch.setattr("orbit_sdk.contrib.django.sharing.leases.TERM_SECONDS", 0)
     lease = joined()
     lease.record_failure(OperationalError())
 

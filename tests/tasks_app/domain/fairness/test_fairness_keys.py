@@ -9,10 +9,10 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.dispatch import run_cycle
-from tasks_app.domain.tasks.sweeps import key_rechecks
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.dispatch import run_cycle
+from tasks_app.domain.core.sweeps import key_rechecks
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep

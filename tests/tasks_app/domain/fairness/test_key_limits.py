@@ -6,10 +6,10 @@ from itertools import pairwise
 import pytest
 from django.db import OperationalError, connections
 
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims.claims import EmptyReason
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.fairness import backlogs, key_settings
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims.claims import EmptyReason
-from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

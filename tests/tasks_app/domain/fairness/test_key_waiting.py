@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.wait_reasons import Reason, Waiting, explain
 from tasks_app.domain.reports import attention, starvation, statistics
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting, explain
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f

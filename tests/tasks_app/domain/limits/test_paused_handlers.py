@@ -7,10 +7,10 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.wait_reasons import Reason, Waiting, explain
 from tasks_app.domain.reports import attention, statistics
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting, explain
 from tasks_app.domain.tenants import handlers
 from tasks_app.models import AuditEntry, Handler
 from tasks_app.rules.attempt_items import Answer

@@ -12,11 +12,11 @@ from django.db.models import Count
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core.claims import claims, reservation
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.sweeps import key_rechecks
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.resource_keys import NoPermit
-from tasks_app.domain.tasks.claims import claims, reservation
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.sweeps import key_rechecks
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.models import Task

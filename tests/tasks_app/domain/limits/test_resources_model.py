@@ -15,8 +15,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.support.fixtures import empty_tables

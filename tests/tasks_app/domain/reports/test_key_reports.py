@@ -2,10 +2,10 @@
 
 import pytest
 
+from tasks_app.domain.queries import task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.reports.keys import KeyReport
-from tasks_app.domain.tasks.queries import task_lists
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, work_of

@@ -5,7 +5,7 @@ import pytest
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.throughput import PERIODS, Figures
-from tasks_app.domain.upkeep.retention import is_behind, kinds, run
+from tasks_app.domain.retention import is_behind, kinds, run
 from tasks_app.instants import process_now_us
 from tasks_app.observability import tallies
 from tasks_app.observability.tallies import MINUTE_US

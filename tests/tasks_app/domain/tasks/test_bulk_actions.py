@@ -5,16 +5,16 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract import gathers
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.controls import bulk_actions, replays
-from tasks_app.domain.tasks.controls.bulk_actions import Dismiss, Reconcile, Replay, Verb
-from tasks_app.domain.tasks.unknown import bulk_reconciliation
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.controls import bulk_actions, replays
+from tasks_app.domain.controls.bulk_actions import Dismiss, Reconcile, Replay, Verb
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.errors import AlreadyExists, FailedPrecondition, NotFound, OrbitError, QueueFull
 from tasks_app.models import Step, Task
 from tasks_app.rules.endings import Report
-from tasks_app.shared import gathers
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import dead_letters

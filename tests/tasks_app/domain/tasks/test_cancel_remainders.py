@@ -3,9 +3,9 @@
 import pytest
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.workflows import trees
-from tasks_app.domain.tasks.workflows.tree_walk import TreeWalk
-from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope
+from tasks_app.domain.workflows import trees
+from tasks_app.domain.workflows.tree_walk import TreeWalk
+from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope
 from tasks_app.models import Task
 from tasks_app.models.bulk import CancelRemainder
 from tests.tasks_app import factories as f

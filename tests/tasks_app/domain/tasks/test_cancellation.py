@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.errors import RevisionConflict
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.runtime.hints import Hint, HintKind

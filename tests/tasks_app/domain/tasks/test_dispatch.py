@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import dispatch
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims import reservation
-from tasks_app.domain.tasks.claims.claims import EmptyReason
-from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.core import dispatch
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims import reservation
+from tasks_app.domain.core.claims.claims import EmptyReason
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, ReleaseItem, StartItem
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState

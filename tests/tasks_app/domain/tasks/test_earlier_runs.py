@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria, replay_many
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.controls.bulk_replay import ReplayCriteria, replay_many
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import REPLAYABLE, Finding, TaskState

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from tasks_app import ids
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.queries import event_feed
-from tasks_app.domain.tasks.queries.event_feed import (
+from tasks_app.domain.queries import event_feed
+from tasks_app.domain.queries.event_feed import (
     _Unsequenced,
     has_new_events,
     head_position,

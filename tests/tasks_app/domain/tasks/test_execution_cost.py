@@ -7,9 +7,9 @@ from typing import Any, TypeVar
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import RenewItem
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy

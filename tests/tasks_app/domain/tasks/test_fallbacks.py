@@ -5,10 +5,10 @@ from unittest.mock import Mock
 import pytest
 from django.db import OperationalError
 
+from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.dispatch import run_cycle
+from tasks_app.domain.core.submission import immediate_claim
 from tasks_app.domain.limits.quotas import RunningLimit
-from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.dispatch import run_cycle
-from tasks_app.domain.tasks.submission import immediate_claim
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

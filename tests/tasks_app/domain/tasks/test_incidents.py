@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from tasks_app.domain.tasks.unknown import incidents
-from tasks_app.domain.tasks.unknown.incidents import Cause, open_incidents
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.unknown import incidents
+from tasks_app.domain.unknown.incidents import Cause, open_incidents
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tests.tasks_app import factories as f

@@ -11,16 +11,16 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
-from tasks_app.domain.tasks.records.rows import lock_own
-from tasks_app.domain.tasks.unknown.inquiries import asking, late_results
-from tasks_app.domain.tasks.unknown.inquiries.status import needs_person
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows import steps
-from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.records.inquiry_rows import open_inquiry
+from tasks_app.domain.core.records.rows import lock_own
+from tasks_app.domain.inquiries import asking, late_results
+from tasks_app.domain.inquiries.status import needs_person
+from tasks_app.domain.workflows import steps
+from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import AuditEntry, Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, Answer, Declaration, ErrorReport, StartItem, StepEvent, StepItem

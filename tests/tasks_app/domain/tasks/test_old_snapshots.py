@@ -7,14 +7,14 @@ from django.db import connection, transaction
 
 from orbit_project.serving import idle_poll
 from tasks_app import ids
+from tasks_app.contract.bookmarks import Bookmarks
 from tasks_app.databases import bookmarks as time_bookmarks
 from tasks_app.databases.bookmarks import bookmarks
-from tasks_app.domain.tasks.claims import index_bookmarks
-from tasks_app.domain.tasks.claims.candidates import queues_with_work
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.core.claims import index_bookmarks
+from tasks_app.domain.core.claims.candidates import queues_with_work
+from tasks_app.domain.queries import event_feed
 from tasks_app.models import Event
 from tasks_app.runtime import hints
-from tasks_app.shared.bookmarks import Bookmarks
 from tasks_app.states import Policy
 from tests.support import engine
 from tests.support.databases import connect

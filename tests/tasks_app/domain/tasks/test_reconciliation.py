@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.states import Lane, TaskState

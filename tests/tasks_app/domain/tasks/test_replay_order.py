@@ -2,8 +2,8 @@
 
 import pytest
 
+from tasks_app.domain.controls import bulk_replay, replays
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.models import BulkVerb, Child, Task
 from tasks_app.states import TaskState
 from tests.admin.world import BOSS

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks.controls import bulk_actions, bulk_replay, replays
-from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria, ReplayedItem
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.controls import bulk_actions, bulk_replay, replays
+from tasks_app.domain.controls.bulk_replay import ReplayCriteria, ReplayedItem
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.errors import (
     AlreadyExists,

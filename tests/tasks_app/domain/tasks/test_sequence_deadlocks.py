@@ -2,8 +2,8 @@
 
 import pytest
 
-from tasks_app.domain.tasks.submission import batches
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.submission import batches
 from tasks_app.errors import Exhausted, FailedPrecondition
 from tasks_app.models import Task
 from tasks_app.rules.endings import Report

@@ -6,14 +6,14 @@ import pytest
 
 from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.controls import run_now
+from tasks_app.domain.core.dispatch import run_cycle
+from tasks_app.domain.core.submission import batches, submission
+from tasks_app.domain.core.sweeps.sequence_rechecks import recheck_sequences
 from tasks_app.domain.deletion import delete_queue
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks.controls import run_now
-from tasks_app.domain.tasks.dispatch import run_cycle
-from tasks_app.domain.tasks.submission import batches, submission
-from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
-from tasks_app.domain.tasks.workflows.trees import Cancel, cancel_tasks
 from tasks_app.domain.upkeep import checks
+from tasks_app.domain.workflows.trees import Cancel, cancel_tasks
 from tasks_app.errors import FailedPrecondition, InvalidArgument, QueueFull
 from tasks_app.models import SequencePlace, Task, TaskSequence
 from tasks_app.rules.endings import Report

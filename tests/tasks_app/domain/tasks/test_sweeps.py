@@ -8,8 +8,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases.dialect import placeholders
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.sweeps import selection, sweeps
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.sweeps import selection, sweeps
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

@@ -2,16 +2,16 @@
 
 import pytest
 
+from tasks_app.contract.outbox.tree_cancels import CancelAnswer, CancelRequest
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls.bulk_cancellation import Position, cancel_page
-from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.unknown import bulk_reconciliation
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
+from tasks_app.domain.controls.bulk_cancellation import Position, cancel_page
+from tasks_app.domain.controls.relayed_cancels import cancel_for_relay
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.unknown import bulk_reconciliation
+from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.retries import RetryPolicy
-from tasks_app.shared.outbox.tree_cancels import CancelAnswer, CancelRequest
 from tasks_app.states import Finding, TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.inquiries import ATOMIC, RECONCILES, Worker, let_pass

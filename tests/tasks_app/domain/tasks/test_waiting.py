@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.queries.wait_reasons import AHEAD_MAX, Reason, Waiting, Worker, explain
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.wait_reasons import AHEAD_MAX, Reason, Waiting, Worker, explain
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.states import Lane
 from tests.support.in_turn import in_turn

@@ -3,18 +3,18 @@
 import pytest
 
 from tasks_app import ids
+from tasks_app.contract.endings import EndingKind
+from tasks_app.domain import retention
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.ledger import watches
-from tasks_app.domain.tasks.ledger.watches import confirm, watch
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.upkeep import retention
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.ledger import watches
+from tasks_app.domain.core.ledger.watches import confirm, watch
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.retention.kind import US_PER_DAY
 from tasks_app.domain.upkeep.erasure import erase_due
-from tasks_app.domain.upkeep.retention.kind import US_PER_DAY
 from tasks_app.models import Ending, Erasure, FailureWatch
 from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
-from tasks_app.shared.endings import EndingKind
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.tasks_app import factories as f
@@ -147,7 +147,7 @@ def test_an_ending_is_pruned_with_its_task(tenant, monkeypatch):
     settled(tenant)
     celery_task(tenant, TaskState.SUCCEEDED)
     later = f.now() + 100 * US_PER_DAY
-    monkeypatch.setattr("tasks_app.domain.upkeep.retention.kind.database_now_us", lambda: later)
+    monkeypatch.setattr("tasks_app.domain.retention.kind.database_now_us", lambda: later)
 
     for kind in retention.kinds():
         list(retention.run(kind))

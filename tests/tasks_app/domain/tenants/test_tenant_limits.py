@@ -10,13 +10,13 @@ import pytest
 from tasks_app import limits
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.plans import plans
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.workflows import signals, steps
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.webhooks import webhooks
+from tasks_app.domain.workflows import signals, steps
 from tasks_app.errors import AlreadyExists, FailedPrecondition
 from tasks_app.ids import new_id
 from tasks_app.limits import KIB

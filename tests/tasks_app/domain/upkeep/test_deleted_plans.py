@@ -1,10 +1,9 @@
 """A deleted plan is pruned after its history."""
 
-from tasks_app.domain import deletion
+from tasks_app.domain import deletion, retention
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing
-from tasks_app.domain.upkeep import retention
-from tasks_app.domain.upkeep.retention import pacing
+from tasks_app.domain.retention import pacing
 from tasks_app.models import Plan, PlanVersion
 from tests.support.domain.plans import make
 from tests.support.domain.retention import in_days as in_days

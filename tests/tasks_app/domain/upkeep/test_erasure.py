@@ -6,9 +6,9 @@ import pytest
 from django.db import connection
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.attempts import logs
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.models import Erasure, Event

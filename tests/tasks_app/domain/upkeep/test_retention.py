@@ -14,16 +14,16 @@ from django.db import connection, transaction
 
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain import audit
+from tasks_app.domain import audit, retention
 from tasks_app.domain.audit import SYSTEM, Actor
+from tasks_app.domain.controls import bulk_replay, replays
+from tasks_app.domain.controls.replays import dismiss
+from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.plans import firing, plans
-from tasks_app.domain.tasks.controls import bulk_replay, replays
-from tasks_app.domain.tasks.controls.replays import dismiss
-from tasks_app.domain.tasks.queries.event_feed import read_feed
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.upkeep import checks, retention, row_checks
-from tasks_app.domain.upkeep.retention import Retention, pacing
-from tasks_app.domain.upkeep.retention.pacing import rows_of_next_read
+from tasks_app.domain.queries.event_feed import read_feed
+from tasks_app.domain.retention import Retention, pacing
+from tasks_app.domain.retention.pacing import rows_of_next_read
+from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import ActorKind, AuditEntry, Operation
 from tasks_app.rules.endings import Report
 from tests.support.domain.plans import definition
@@ -499,7 +499,7 @@ def test_the_loop_restarts_after_a_failure(tenant: Tenant, monkeypatch) -> None:
     loop = Retention(sleep=lambda seconds: None)
     with monkeypatch.context() as patch:
         patch.setattr(
-            "tasks_app.domain.upkeep.retention.batches.reading",
+            "tasks_app.domain.retention.batches.reading",
             lambda: (_ for _ in ()).throw(RuntimeError("the database is away")),
         )
         with pytest.raises(RuntimeError):

@@ -8,13 +8,13 @@ import pytest
 from django.db import connection, transaction
 
 from orbit_project.serving import maintenance
+from tasks_app.contract.generated_keys import new_direct_key
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.upkeep import retention
-from tasks_app.domain.upkeep.retention import Retention, pacing, queries, rounds
+from tasks_app.domain import retention
+from tasks_app.domain.retention import Retention, pacing, queries, rounds
 from tasks_app.management.commands import orbit_prune
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import periodic
-from tasks_app.shared.generated_keys import new_direct_key
 from tests.support.domain.retention import count, finished, retain
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
@@ -98,7 +98,7 @@ def test_one_node_works_and_another_takes_over_when_it_stops(tenant, in_days):
 def test_a_node_that_takes_over_continues_in_the_middle_of_a_table(tenant, in_days, read, monkeypatch):
     kept = f.submit_many(tenant, 5)
     monkeypatch.setattr(pacing, "FIRST_READ_ROWS", 2)
-    monkeypatch.setattr("tasks_app.domain.upkeep.retention.progress.RENEW_SECONDS", 0)
+    monkeypatch.setattr("tasks_app.domain.retention.progress.RENEW_SECONDS", 0)
     monkeypatch.setattr(rounds, "kinds", lambda: [TASKS])
     in_days(31)
     stalled = node()

@@ -7,18 +7,18 @@ import pytest
 
 from orbit_project.config.configuration import ConfigurationError
 from tasks_app import ids
-from tasks_app.domain import audit
+from tasks_app.contract.generated_keys import new_direct_key, new_outbox_key
+from tasks_app.domain import audit, retention
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.submission.submission import accept_some
+from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.recovery import lost_tasks
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries.event_feed import read_feed
-from tasks_app.domain.tasks.submission.submission import accept_some
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.upkeep import checks, retention, row_checks
-from tasks_app.domain.upkeep.retention import generated_keys, overdue, queries
+from tasks_app.domain.retention import generated_keys, overdue, queries
+from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
-from tasks_app.shared.generated_keys import new_direct_key, new_outbox_key
 from tests.support.domain import webhooks
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
 from tests.support.domain.retention import in_days as in_days

@@ -3,8 +3,8 @@
 import pytest
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.workflows import descendants, trees
+from tasks_app.domain.controls import replays
+from tasks_app.domain.workflows import descendants, trees
 from tasks_app.rules.endings import Report
 from tests.support.domain.retention import count, prune
 from tests.support.domain.retention import in_days as in_days

@@ -20,7 +20,7 @@ from django.conf import settings
 from kombu.asynchronous.timer import Timer
 
 from orbit_sdk.contrib.celery.errors import unsupported
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 
 _log = logging.getLogger("orbit_sdk.celery")
 CHECK_ID = "orbit_celery.E013"  # the system check that reports unsupported bootsteps

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from orbit_sdk.contrib.celery.identity import this_worker
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.worker.databases.django_connections import fresh_connections, reset_connections
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.django_project import close_pools

@@ -28,7 +28,7 @@ from orbit_sdk.contrib.celery.project import all_tasks, declared_queues
 from orbit_sdk.contrib.celery.worker import child_connections, loading, losses
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.reporting import events
 from orbit_sdk.worker.reporting.json_output import inherit_json_output

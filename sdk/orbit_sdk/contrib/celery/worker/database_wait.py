@@ -14,10 +14,10 @@ from celery import Celery, platforms
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from orbit_sdk.contract.driver_errors import refuses_login
+from orbit_sdk.contract.stop_signals import stop_signals
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.driver_errors import refuses_login
-from orbit_sdk.shared.stop_signals import stop_signals
 
 _log = logging.getLogger("orbit_sdk.celery")
 T = TypeVar("T")

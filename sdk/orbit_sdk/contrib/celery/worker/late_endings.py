@@ -18,7 +18,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.worker import requests
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.states import RetryMode
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.context import Context

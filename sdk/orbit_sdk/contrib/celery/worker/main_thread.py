@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS
+from orbit_sdk.contract.stop_signals import SIGNAL_POLL_SECONDS
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.running.system.forks import guarded_forks
 

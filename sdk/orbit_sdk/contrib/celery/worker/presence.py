@@ -15,8 +15,8 @@ from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX, heartbeat_file_of
 from orbit_sdk.contrib.celery.models import Worker
 from orbit_sdk.contrib.celery.worker import slow_hooks
-from orbit_sdk.contrib.django.heartbeat_files import ROW_LIFETIME
-from orbit_sdk.contrib.django.pooling import job_connection, release_connections
+from orbit_sdk.contrib.django.sharing.heartbeat_files import ROW_LIFETIME
+from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.worker import ExtensibleWorker

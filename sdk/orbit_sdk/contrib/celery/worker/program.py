@@ -24,6 +24,8 @@ from django.core.checks import run_checks
 from django.core.management.base import CommandError
 from django.db import InterfaceError, OperationalError
 
+from orbit_sdk.contract.command_errors import database_errors_in_one_line
+from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.identity import this_process, this_worker
@@ -36,14 +38,12 @@ from orbit_sdk.contrib.celery.worker.loading import log_like_worker
 from orbit_sdk.contrib.celery.worker.main_thread import MainThread
 from orbit_sdk.contrib.celery.worker.stops import Stops
 from orbit_sdk.contrib.django.management.commands import orbit
-from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.internals.django import mark_as_from_command_line
-from orbit_sdk.limits import NAME_LENGTH_MAX
-from orbit_sdk.shared.command_errors import database_errors_in_one_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.stuck import WorkerStuck

@@ -17,9 +17,9 @@ from celery.worker.request import Request
 from kombu import serialization
 from kombu.exceptions import EncodeError
 
+from orbit_sdk.contract.limits import RESULT_BYTES_MAX
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import JSON, as_text, fits_orbit
-from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.worker.outcomes import Fail
 
 _MARK = "__celery__"

@@ -18,7 +18,7 @@ from orbit_sdk.contrib.celery.worker import late_endings, results, time_limits
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.tracing import PolicyRetry, Trace
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode

@@ -5,8 +5,8 @@ import signal
 
 from celery.apps.worker import install_cry_handler, install_rdb_handler
 
+from orbit_sdk.contract.stop_signals import STOP_SIGNALS, DuplicateFilter
 from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
-from orbit_sdk.shared.stop_signals import STOP_SIGNALS, DuplicateFilter
 from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.worker import ExtensibleWorker
 

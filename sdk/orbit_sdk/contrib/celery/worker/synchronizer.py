@@ -25,19 +25,19 @@ from django.db.models import QuerySet
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.contract.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.contrib.celery import bulk, deliveries, revocations, statements
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker import mass_cancels
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
-from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.pooling import release_connections, release_pooled_connections
+from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
+from orbit_sdk.contrib.django.sharing.pooling import release_connections, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound
-from orbit_sdk.shared.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.tasks import endings
 from orbit_sdk.tasks.endings import Ending

@@ -22,7 +22,7 @@ from orbit_sdk.contrib.celery import revocations
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.tenants import of_request
 from orbit_sdk.contrib.celery.worker import records
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report, failure

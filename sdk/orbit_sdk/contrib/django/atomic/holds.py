@@ -22,7 +22,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import cancels
 from orbit_sdk.contrib.django.outbox.batches import KEYS_PER_QUERY
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
-from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.workflows.caller import Caller
 

@@ -2,10 +2,10 @@
 
 from functools import lru_cache
 
+from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.call_types import CallTypes
 
 _cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)

@@ -7,7 +7,7 @@ outrank the default of every other client.
 
 from bisect import bisect_right
 
-from orbit_sdk.limits import AGED_PRIORITY_MAX
+from orbit_sdk.contract.limits import AGED_PRIORITY_MAX
 from orbit_sdk.states import Policy
 
 _LEVEL_STARTS = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the Django priority at which each level from 1 to 9 begins

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
+from orbit_sdk.contract.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 lazy from orbit_sdk.models.queues import StartRate
 lazy from orbit_sdk.models.rates import RATE_FORM, read_rate
 

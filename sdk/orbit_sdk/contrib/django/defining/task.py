@@ -20,7 +20,7 @@ from orbit_sdk.contrib.django.compat import (
     TaskResult,
     TaskResultMismatch,
 )
-from orbit_sdk.contrib.django.deferred import DeferredFields
+from orbit_sdk.contrib.django.defining.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.options import own_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls

@@ -13,6 +13,7 @@ from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.contrib.django.destinations import destination_of, main_backend
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -21,7 +22,6 @@ from orbit_sdk.contrib.django.outbox.calls import write_call, write_calls
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
-from orbit_sdk.shared.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.calls import Outgoing
 from orbit_sdk.tasks.controls import Control

@@ -8,6 +8,9 @@ from typing import Any, NamedTuple
 from django.db import IntegrityError, connections, transaction
 from django.utils import timezone
 
+from orbit_sdk.contract.limits import KIB, PAYLOAD_BYTES_MAX
+from orbit_sdk.contract.outbox.erasures import is_sensitive
+from orbit_sdk.contract.outbox.sequences import sequence_key_in
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -18,10 +21,7 @@ from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.outbox.erasures import is_sensitive
-from orbit_sdk.shared.outbox.sequences import sequence_key_in
 from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.repeated_calls import Definition
 

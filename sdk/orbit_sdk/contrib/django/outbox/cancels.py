@@ -10,13 +10,13 @@ from django.db import connections
 from django.dispatch import Signal
 from django.utils import timezone
 
+from orbit_sdk.contract.outbox import tree_cancels
+from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED
+from orbit_sdk.contract.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 from orbit_sdk.contrib.django.models import OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import encode_text
-from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
-from orbit_sdk.shared.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 
 # Announces new commands, because plain SQL sends no `post_save`.
 stored = Signal()

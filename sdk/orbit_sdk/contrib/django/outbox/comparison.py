@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from orbit_sdk import limits
+from orbit_sdk.contract import limits
+from orbit_sdk.contract.derived_keys import is_derived
+from orbit_sdk.contract.outbox.erasures import ERASED, erased
 from orbit_sdk.contrib.django.destinations import policy_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, canonical, decode
-from orbit_sdk.shared.derived_keys import is_derived
-from orbit_sdk.shared.outbox.erasures import ERASED, erased
 from orbit_sdk.states import Policy, RetryMode
 
 _WHOLE_REQUEST = "request"  # reported in place of a member's name if a request is not a JSON object

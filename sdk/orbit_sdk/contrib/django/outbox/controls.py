@@ -14,6 +14,8 @@ from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.restarts import without_retries
+from orbit_sdk.contract.outbox import tree_cancels
+from orbit_sdk.contract.outbox.rows import Answer
 from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
@@ -22,8 +24,6 @@ from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_re
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.tasks.controls import DirectControl, Refusal, already_signaled
 
 _log = logging.getLogger("orbit_sdk.outbox")

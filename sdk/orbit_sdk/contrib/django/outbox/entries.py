@@ -12,6 +12,13 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.repeating import poll_pauses
+from orbit_sdk.contract.generated_keys import is_workflow_key, new_outbox_key
+from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
+from orbit_sdk.contract.outbox import erasures, old_rows
+from orbit_sdk.contract.outbox.characters import escaped, is_character_error
+from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
+from orbit_sdk.contract.outbox.too_old import CODE as TOO_OLD
+from orbit_sdk.contract.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.contrib.django.defining.priorities import possible_levels
 from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
@@ -26,14 +33,7 @@ from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
-from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
-from orbit_sdk.shared.outbox import erasures, old_rows
-from orbit_sdk.shared.outbox.characters import escaped, is_character_error
-from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS
-from orbit_sdk.shared.outbox.too_old import CODE as TOO_OLD
-from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 

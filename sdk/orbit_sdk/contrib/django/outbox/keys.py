@@ -7,8 +7,8 @@ import hashlib
 import json
 from typing import NamedTuple
 
+from orbit_sdk.contract.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUEUE_BITS
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUEUE_BITS
 
 
 class EntryKeys(NamedTuple):

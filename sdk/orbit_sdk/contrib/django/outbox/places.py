@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
+from orbit_sdk.contract.outbox.sequences import sequence_key_in
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxPlace
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.shared.outbox.sequences import sequence_key_in
 
 
 def add_places(entries: Iterable[OutboxEntry], alias: str) -> None:

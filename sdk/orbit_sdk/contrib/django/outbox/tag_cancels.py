@@ -9,18 +9,18 @@ from collections.abc import Collection, Iterable, Mapping
 from django.db import transaction
 from django.db.models import Q
 
+from orbit_sdk.contract import follow_up_keys
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
+from orbit_sdk.contract.outbox import tree_cancels
+from orbit_sdk.contract.outbox.commands import CANCELS_MAX
+from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED
 from orbit_sdk.contrib.django.defining.payloads import read_payload
 from orbit_sdk.contrib.django.models import OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag, tags_in
 from orbit_sdk.contrib.django.outbox.unsent_tagged import CURRENT, UnsentEntries
 from orbit_sdk.errors import NotFound, PermissionDenied
-from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared import follow_up_keys
-from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.shared.outbox.commands import CANCELS_MAX
-from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.tag_search import CANCELABLE, TagSearch

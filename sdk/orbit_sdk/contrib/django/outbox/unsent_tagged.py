@@ -10,10 +10,10 @@ from typing import Any
 
 from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, When
 
+from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState, OutboxTag
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS
 
 FIRST_ROWS = 50
 GROWTH = 4

@@ -18,9 +18,9 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.client import in_memory
+from orbit_sdk.contract import notifications
+from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
 from orbit_sdk.internals.django import runs_commit_hooks
-from orbit_sdk.shared import notifications
-from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
 
 _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload that announces the longer silence

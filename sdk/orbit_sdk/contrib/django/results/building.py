@@ -16,10 +16,11 @@ from django.db import Error as DatabaseError
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
+from orbit_sdk.contract.messages import NO_SUCH_TASK
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultDoesNotExist, TaskResultStatus
-from orbit_sdk.contrib.django.deferred import DeferredRead, defer_fields
 from orbit_sdk.contrib.django.defining.arguments import encoded, restore_arguments
+from orbit_sdk.contrib.django.defining.deferred import DeferredRead, defer_fields
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, known_task, read_payload
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
@@ -38,7 +39,6 @@ from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task
-from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.options import KEY_OPTIONS
 from orbit_sdk.tasks.reading import TaskReader

@@ -5,13 +5,13 @@ A reference and a task ID have the same form, so the outbox is searched first.
 
 from typing import TYPE_CHECKING
 
+from orbit_sdk.contract.messages import NO_SUCH_TASK
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, alias_in, destination_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError
-from orbit_sdk.shared.messages import NO_SUCH_TASK
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry

@@ -17,6 +17,7 @@ from django.db import router
 from orbit_sdk.client.answers import one
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import poll_pauses, wait_timeout
+from orbit_sdk.contract.messages import NO_SUCH_TASK
 from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
 from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
 from orbit_sdk.contrib.django.server.models import NodeDatabase
@@ -25,7 +26,6 @@ from orbit_sdk.encoding.wire import check_id, get
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, WaitTimeout, whole_wait_timeout
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
-from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.tag_search import FoundTask, TagSearch

@@ -11,6 +11,7 @@ from functools import cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.defining.options import options_of
@@ -21,7 +22,6 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.encoding.names import checked_integer, checked_name, is_id
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.tag_search import TagSearch
 

@@ -9,6 +9,9 @@ from collections.abc import Iterable, Sequence, Sized
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from orbit_sdk.contract.child_counts import count_children
+from orbit_sdk.contract.tag_index import Query, TagIndex, Wanted, ids_query, shared_tasks_sql
+from orbit_sdk.contract.task_fields import STORED_OPTIONS
 from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables, Row
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import decode
@@ -16,9 +19,6 @@ from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
-from orbit_sdk.shared.child_counts import count_children
-from orbit_sdk.shared.tag_index import Query, TagIndex, Wanted, ids_query, shared_tasks_sql
-from orbit_sdk.shared.task_fields import STORED_OPTIONS
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.reading import with_shared_tasks
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch

@@ -16,8 +16,8 @@ from django.db import connections, router, transaction
 from django.db.models import QuerySet
 from django.utils.encoding import force_bytes
 
+from orbit_sdk.contract.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 
 if TYPE_CHECKING:  # Backends are imported before models are.
     from orbit_sdk.contrib.django.server.models import ProjectDatabase

@@ -15,6 +15,9 @@ from typing import IO, Self
 from urllib.parse import urlsplit
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.publication import is_published
+from orbit_sdk.contract.stop_signals import stop_signals
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.django.server.connection import (
     DATABASE_FILE,
     SECRET_KEY_FILE,
@@ -40,9 +43,6 @@ from orbit_sdk.contrib.django.server.process import NodeDidNotStart, NodeProcess
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.publication import is_published
-from orbit_sdk.shared.stop_signals import stop_signals
-from orbit_sdk.shared.version import VERSION
 from orbit_sdk.states import Policy
 
 USER = "orbit"

@@ -30,14 +30,14 @@ lazy import httpx2
 
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport, HttpTransport, Transport
-from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, advice_to_start, is_loopback, node_options
+from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connections, own_statements
-lazy from orbit_sdk.contrib.django.heartbeat_files import ROW_LIFETIME, HeartbeatFile
+lazy from orbit_sdk.contrib.django.sharing.heartbeat_files import ROW_LIFETIME, HeartbeatFile
 
 _log = logging.getLogger("orbit_sdk.node")
 OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which server it runs

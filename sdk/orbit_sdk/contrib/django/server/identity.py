@@ -14,10 +14,10 @@ from django.db.models import QuerySet
 
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.development_tasks import left_in_development
 from orbit_sdk.contrib.django.server.models import NodeDatabase
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.guard import own_statements

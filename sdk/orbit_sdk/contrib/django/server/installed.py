@@ -11,12 +11,12 @@ import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from orbit_sdk.contract.publication import is_published
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.django.server.derived_urls import derived_url
 from orbit_sdk.contrib.django.server.environment import inherited_environment, isolated_environment
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.publication import is_published
-from orbit_sdk.shared.version import VERSION
 
 # With -P, modules in the project's folder cannot shadow the server's dependencies.
 _SERVER = ("-P", "-m", "orbit_project.command")

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.django.server.environment import installer_environment
 from orbit_sdk.contrib.django.server.installed import server_version
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.version import VERSION
 
 LOCK_FILE = "orbit-install.lock"  # also shows that `orbit_install` created the directory
 LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")

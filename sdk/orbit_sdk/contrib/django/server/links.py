@@ -15,7 +15,7 @@ from django.http.request import validate_host
 from django.urls import NoReverseMatch, get_script_prefix, reverse
 from django.utils.translation import get_supported_language_variant
 
-from orbit_sdk.contrib.django.mounts import has_project_login, mounted_path
+from orbit_sdk.contrib.django.server.mounts import has_project_login, mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 
 _RUNSERVER_ORIGIN = "http://127.0.0.1:8000"

@@ -13,7 +13,7 @@ from orbit_sdk.contrib.django.server.connection import (
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
-lazy from orbit_sdk.shared.logins import KEY, KEY_RULE
+lazy from orbit_sdk.contract.logins import KEY, KEY_RULE
 
 
 def login_keys(options: Mapping[str, Any]) -> list[str]:

@@ -13,8 +13,8 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 from urllib.request import url2pathname
 
-from orbit_sdk.shared.publication import is_published
-from orbit_sdk.shared.version import VERSION
+from orbit_sdk.contract.publication import is_published
+from orbit_sdk.contract.version import VERSION
 
 SERVER_WHEEL = f"orbit_server-{VERSION}-py3-none-any.whl"
 SERVER_SDIST = f"orbit_server-{VERSION}.tar.gz"

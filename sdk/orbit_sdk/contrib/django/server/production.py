@@ -6,18 +6,18 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
+from orbit_sdk.contract.driver_errors import REFUSED_LOGIN_SECONDS_MAX
+from orbit_sdk.contract.stop_signals import exit_on_stop_signal, request_stop
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database, derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.links import site_url
 from orbit_sdk.contrib.django.server.login_keys import node_keys
+from orbit_sdk.contrib.django.server.mounts import mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX
-from orbit_sdk.shared.stop_signals import exit_on_stop_signal, request_stop
 
 _log = logging.getLogger("orbit_sdk.node")
 PORTS_TRIED = 16  # Instances on one machine have the same settings, so each takes the next free port.

@@ -8,7 +8,7 @@ from django.http import HttpRequest
 from django.shortcuts import resolve_url
 from django.urls import NoReverseMatch, get_resolver, get_script_prefix, is_valid_path, reverse
 
-from orbit_sdk.shared.logins import Role
+from orbit_sdk.contract.logins import Role
 
 if TYPE_CHECKING:
     from django.contrib.admin import AdminSite

@@ -12,8 +12,8 @@ from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
 from django.utils.cache import patch_cache_control
 
+from orbit_sdk.contract.logins import Request
 from orbit_sdk.contrib.django.site.nodes import BODY_BYTES_MAX, Reply
-from orbit_sdk.shared.logins import Request
 
 REQUEST_HEADERS = (
     *("Accept", "Accept-Language", "Content-Type", "If-Modified-Since", "If-None-Match"),

@@ -12,6 +12,8 @@ from django.core.exceptions import BadRequest
 from django.utils.translation import gettext as _
 
 from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.contract.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Refusal, Request, sign
+from orbit_sdk.contract.version import USER_AGENT
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.connection import find_credentials
 from orbit_sdk.contrib.django.server.discovery import node_urls
@@ -19,8 +21,6 @@ from orbit_sdk.contrib.django.server.login_keys import login_keys
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
-from orbit_sdk.shared.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Refusal, Request, sign
-from orbit_sdk.shared.version import USER_AGENT
 
 CONNECT_SECONDS = 3.0
 RESPONSE_SECONDS = 25.0  # for all servers together; gunicorn ends a worker after 30 seconds

@@ -15,6 +15,7 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
+from orbit_sdk.contract.outbox.statements import by_index
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -22,7 +23,6 @@ from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.outbox.statements import by_index
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # UUIDv7: 12 digits of milliseconds since the epoch

@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.contrib.django.destinations import alias_in, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.results.orbit_tables import Row, orbit_tables
@@ -20,7 +21,6 @@ from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.encoding.wire import get, query_of
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound
-from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.tasks import TaskSummary
 from orbit_sdk.states import TaskState
 

@@ -18,12 +18,12 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 from django.views.decorators.http import require_http_methods
 
-from orbit_sdk.contrib.django.mounts import has_project_login
+from orbit_sdk.contrib.django.server.mounts import has_project_login
 from orbit_sdk.contrib.django.site.addresses import browser_origin, stripped_prefix
+lazy from orbit_sdk.contract.logins import Login
 lazy from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, refusing_admin_site, role_of
 lazy from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
 lazy from orbit_sdk.contrib.django.site.nodes import Unavailable, send
-lazy from orbit_sdk.shared.logins import Login
 
 # The project may have no Django template engine, or one that does not look into apps.
 _TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], libraries={"i18n": "django.templatetags.i18n"})

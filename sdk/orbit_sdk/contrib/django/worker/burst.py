@@ -9,13 +9,13 @@ from django.db import close_old_connections
 from django.db.models import Exists, Max, OuterRef
 from django.utils import timezone
 
+from orbit_sdk.contract.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.shared.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 SEND_SECONDS = 2.0

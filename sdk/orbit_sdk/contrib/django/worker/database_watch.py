@@ -8,8 +8,8 @@ from typing import NamedTuple
 from django.db import Error as DatabaseError
 from django.db import connections, router
 
+from orbit_sdk.contract.driver_errors import REFUSED_LOGIN_SECONDS_MAX, refuses_login
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX, refuses_login
 from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.guard import guard_of, last_failure, own_statements
 from orbit_sdk.worker.running.background import JobFailed

@@ -17,9 +17,9 @@ from django.tasks.backends.base import BaseTaskBackend
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
-from orbit_sdk.contrib.django import compat, signals
+from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultStatus, task_backends
-from orbit_sdk.contrib.django.defining import tenant_activation
+from orbit_sdk.contrib.django.defining import signals, tenant_activation
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of, retry_on_applies_on_request

@@ -12,11 +12,11 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import router
 
+from orbit_sdk.contract.endings import WATCH_PERIOD
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.shared.endings import WATCH_PERIOD
 
 # How far a position stays behind. Without USE_TZ, times go back by an hour when daylight saving time ends.
 OVERLAP = timedelta(hours=2)

@@ -7,13 +7,13 @@ from functools import partial
 
 from orbit_sdk.app import App
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.endings import ENDINGS_MAX
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.leases import Lease, job_name
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
+from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
 from orbit_sdk.contrib.django.worker.followers import FollowUpEnqueuer
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
-from orbit_sdk.shared.endings import ENDINGS_MAX
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, OPTIONS
 

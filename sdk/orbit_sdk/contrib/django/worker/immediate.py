@@ -16,8 +16,9 @@ from django.tasks.backends.immediate import ImmediateBackend
 
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.contrib.django import compat, signals
+from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining import signals
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call

@@ -8,8 +8,8 @@ from contextlib import nullcontext
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 
-from orbit_sdk.contrib.django.leases import Lease
-from orbit_sdk.contrib.django.pooling import job_connection, release_connections
+from orbit_sdk.contrib.django.sharing.leases import Lease
+from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 

@@ -11,12 +11,12 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.server.guards import guard_for
+from orbit_sdk.contrib.django.sharing.leases import Lease
+from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Protocol
 
-from orbit_sdk.shared.stop_signals import STOP_SIGNALS
+from orbit_sdk.contract.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.databases import django_connections
 
 

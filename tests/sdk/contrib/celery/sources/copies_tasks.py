@@ -5,7 +5,7 @@ import time
 from celery import shared_task
 from django.db import transaction
 from orbit_sdk.contrib.celery.models import Delivery
-from orbit_sdk.contrib.django import leases
+from orbit_sdk.contrib.django.sharing import leases
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
 from orbit_sdk.contrib.django.outbox.relay.turns import Turns

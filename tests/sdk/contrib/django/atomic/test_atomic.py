@@ -13,13 +13,13 @@ from django.db import IntegrityError, connection, transaction
 from django.utils import timezone
 
 from orbit_sdk import App, Config, ConfigError, Done, Fail, OrbitClient, RetryPolicy, Unknown
+from orbit_sdk.contract.limits import STEP_RESULTS_BYTES_MAX
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.atomic.records import KEY_REUSE_SECONDS
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
-from orbit_sdk.limits import STEP_RESULTS_BYTES_MAX
 from orbit_sdk.testing import orbit_in_memory, run_handler
 from tests.support.sdk.backend import settings_of
 

@@ -15,7 +15,7 @@ from django.test import override_settings
 from orbit_sdk import App, Config, ConfigError, Fail, FailedPrecondition, Retry, RetryPolicy, SubmitTask, Unknown
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.checks import check_tasks
+from orbit_sdk.contrib.django.checks.project import check_tasks
 from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.testing import orbit_in_memory
 

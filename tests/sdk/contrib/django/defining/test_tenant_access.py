@@ -11,10 +11,10 @@ from django.db import transaction
 from django.tasks.signals import task_finished, task_started
 
 from orbit_sdk import App, Config, Done, Fail, NotDone, Unknown
+from orbit_sdk.contract.messages import NO_SUCH_TASK
 from orbit_sdk.contrib.django import OrbitBackend, task
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.shared.messages import NO_SUCH_TASK
 from tests.support.sdk.backend import orbit as orbit
 from tests.support.sdk.backend import settings_of
 from tests.support.sdk.tenants import OPTIONS, current_tenant, restore_tenant, use_tenant

@@ -7,9 +7,9 @@ import pytest
 from django.db import connections
 from django.db.utils import ConnectionHandler
 
+from orbit_sdk.contract import notifications
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.shared import notifications
 from tests.sdk.fake_api import a_task
 from tests.support.databases import connect
 from tests.support.postgres import USER, private_postgres

@@ -25,13 +25,13 @@ from orbit_sdk import (
     Unauthenticated,
     WaitTimeout,
 )
+from orbit_sdk.contract.outbox.rows import Answer
 from orbit_sdk.contrib.django.admin import HELP_TEXTS
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, a_task
 from tests.support.in_turn import in_turn

@@ -14,15 +14,15 @@ from django.db import connection, connections, transaction
 from django.db.models.functions import Now
 from django.utils import timezone
 
+from orbit_sdk.contract import notifications
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay import listening, relay
 from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
+from orbit_sdk.contrib.django.sharing.leases import Lease
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared import notifications
 from orbit_sdk.worker.running.background import in_background
 from tests.sdk.fake_api import a_task
 from tests.support.pgbouncer import pgbouncer
@@ -182,7 +182,7 @@ def test_a_row_that_becomes_due_prevents_slow_polls(start, alias, monkeypatch):
 
 
 def test_a_dead_listener_is_replaced(start, alias, monkeypatch):
-    monkeypatch.setattr("orbit_sdk.contrib.django.leases.TERM_SECONDS", 0)
+    monkeypatch.setattr("orbit_sdk.contrib.django.sharing.leases.TERM_SECONDS", 0)
     running = start(interval=NEVER_SECONDS)
     first = running.session
 

@@ -310,7 +310,7 @@ class OutboxChecks(unittest.TestCase):
         self.assertEqual(self.entries.filter(attempts=7).count(), 3)
 
     def test_results_are_found_in_any_collation_and_reads_use_indexes(self) -> None:
-        from orbit_sdk.shared.outbox.table import BY_AGE, BY_PRIORITY
+        from orbit_sdk.contract.outbox.table import BY_AGE, BY_PRIORITY
 
         connection = connections[ALIAS]
         table = self.model._meta.db_table

@@ -24,7 +24,7 @@ from django.core.management import CommandError, call_command
 from django.db import Error, connection, connections, transaction
 
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django.pooling import job_connection, release_connections
+from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
 from orbit_sdk.tasks.options import TaskOptions
@@ -46,7 +46,7 @@ GUARD = "orbit_sdk.worker.databases.guard"
 SHORTENED = {
     f"{GUARD}.RESPONSE_SECONDS": RESPONSE_SECONDS,
     f"{GUARD}.CHECK_SECONDS": 0,
-    "orbit_sdk.shared.watchdog.RETRANSMISSIONS_MAX": 2,
+    "orbit_sdk.contract.watchdog.RETRANSMISSIONS_MAX": 2,
     "orbit_sdk.contrib.django.outbox.relay.relay.FAILURE_SECONDS": 0.1,
     "orbit_sdk.contrib.django.worker.polling.FAILURE_SECONDS": 0.1,
     "orbit_sdk.contrib.django.server.discovery.HEARTBEAT_SECONDS": 0.1,
@@ -171,7 +171,7 @@ class FailoverChecks(unittest.TestCase):
         eventually(is_sent, SECONDS)
 
     def test_a_polling_job_leaves_read_only_and_silent_connections(self) -> None:
-        from orbit_sdk.contrib.django.pooling import release_pooled_connections
+        from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
         from orbit_sdk.contrib.django.worker.polling import poll
 
         writes = []

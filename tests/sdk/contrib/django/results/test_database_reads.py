@@ -17,6 +17,7 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk import BatchItem, ChildCounts, ConnectionLost, NotFound, RetryPolicy, SubmitTask, WaitTimeout
+from orbit_sdk.contract.tag_index import FEW_TAGGED_MAX
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -28,7 +29,6 @@ from orbit_sdk.contrib.django.server.models import NodeAddress, NodeDatabase
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared.tag_index import FEW_TAGGED_MAX
 from tests.support import engine
 from tests.support.deadlines import expire_leases
 from tests.support.sdk.backend import fresh_tasks, settings_of

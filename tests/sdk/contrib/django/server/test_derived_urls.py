@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
+from orbit_sdk.contrib.django.checks.node_checks import check_nodes
 from orbit_sdk.contrib.django.server import derived, derived_urls
-from orbit_sdk.contrib.django.server.checks import check_nodes
 from orbit_sdk.errors import ConfigError
 
 LOGIN = {"USER": "shop@eu", "PASSWORD": "p@ss/#?%+ ü"}

@@ -15,6 +15,7 @@ from django.db import OperationalError, connection, transaction
 from django.utils import timezone
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.fingerprints import Fingerprint
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
@@ -25,7 +26,6 @@ from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.fingerprints import Fingerprint
 from orbit_sdk.worker.databases.guard import _is_own
 from orbit_sdk.worker.supervision.reloading import run_reloading
 from tasks_app.domain.audit import SYSTEM
@@ -91,7 +91,7 @@ def test_the_development_server_sends_only_its_own_entries_of_a_shared_outbox(de
             outbox.submit(key, SubmitTask(queue="default", handler="h", payload=None, priority=5))
 
     def relayed() -> set[str]:
-        with patch("orbit_sdk.shared.outbox.relay.Rounds._send", return_value=Counter()) as send:
+        with patch("orbit_sdk.contract.outbox.relay.Rounds._send", return_value=Counter()) as send:
             guard = guard_for(find_credentials({}), "default")
             Relay(Mock(), backend="default", before_round=guard.require_original).run_once()
         return {entry.key for call in send.call_args_list for entry in call.args[0]}

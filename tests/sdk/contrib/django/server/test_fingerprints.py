@@ -7,7 +7,7 @@ import pytest
 from django.db import connection as default_connection
 from django.db.utils import ConnectionHandler
 
-from orbit_sdk.shared.fingerprints import Fingerprint, take_fingerprint
+from orbit_sdk.contract.fingerprints import Fingerprint, take_fingerprint
 from tests.support import postgres_databases
 from tests.support.postgres import USER, PrivatePostgres, private_postgres
 from tests.support.server import free_port

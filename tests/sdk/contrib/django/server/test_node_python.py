@@ -11,10 +11,10 @@ import pytest
 from django.core.checks import run_checks
 from django.core.management import CommandError, call_command, load_command_class
 
+from orbit_sdk.contract import publication
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options
-from orbit_sdk.shared import publication
-from orbit_sdk.shared.version import VERSION
 from tests.support.sdk.node_project import SECONDS, SECRET_KEY, Project, command_of
 from tests.support.server import ROOT
 

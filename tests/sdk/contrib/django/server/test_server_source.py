@@ -9,8 +9,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from orbit_sdk.shared import publication
-from orbit_sdk.shared.version import VERSION
+from orbit_sdk.contract import publication
+from orbit_sdk.contract.version import VERSION
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 SERVER_WHEEL = f"orbit_server-{VERSION}-py3-none-any.whl"

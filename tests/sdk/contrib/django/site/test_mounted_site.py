@@ -12,9 +12,9 @@ from django.test.utils import override_script_prefix
 from django.urls import include, path, resolve
 from httpx2 import RemoteProtocolError
 
-from orbit_sdk.contrib.django.mounts import mounted_path
+from orbit_sdk.contract.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Request, Role, verify
+from orbit_sdk.contrib.django.server.mounts import mounted_path
 from orbit_sdk.contrib.django.site import nodes
-from orbit_sdk.shared.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Request, Role, verify
 from tests.support.sdk.backend import settings_of
 from tests.support.server import free_port
 

@@ -6,10 +6,10 @@ from django.test import override_settings
 
 from orbit_sdk import App, PermissionDenied, Unknown
 from orbit_sdk.app.follow_ups import AppFollowUps
+from orbit_sdk.contract.endings import ENDINGS_MAX
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.shared.endings import ENDINGS_MAX
 from orbit_sdk.tasks.endings import Postponed
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import sent, settings_of

@@ -9,8 +9,8 @@ import pytest
 from django.conf import settings
 from django.db import connection
 
-from tasks_app.domain.tasks.attempts import attempts, history
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.attempts import attempts, history
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, StartItem
 from tasks_app.rules.endings import Report

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.models import Attempt
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Report, StopReason

@@ -7,9 +7,9 @@ import pytest
 from django.conf import settings
 
 from tasks_app.databases import crash_points
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy

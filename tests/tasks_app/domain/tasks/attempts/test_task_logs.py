@@ -2,9 +2,9 @@
 
 import pytest
 
-from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.attempts.logs import Lines
-from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.domain.core.attempts import logs
+from tasks_app.domain.core.attempts.logs import Lines
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.errors import NotFound
 from tasks_app.limits import LOG_BYTES_MAX
 from tests.tasks_app.factories import Tenant, make_tenant

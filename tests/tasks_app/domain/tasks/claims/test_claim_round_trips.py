@@ -6,10 +6,10 @@ import pytest
 from django.db import connection
 
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.claims import candidates, claims, reservation
-from tasks_app.domain.tasks.dispatch import run_cycle
-from tasks_app.domain.tasks.records import rows
-from tasks_app.domain.tasks.submission import registry
+from tasks_app.domain.core.claims import candidates, claims, reservation
+from tasks_app.domain.core.dispatch import run_cycle
+from tasks_app.domain.core.records import rows
+from tasks_app.domain.core.submission import registry
 from tests.support.domain.claims import race_after
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks.claims import candidates, claims, reservation
-from tasks_app.domain.tasks.claims.values import Candidate, EmptyReason, Offer, in_order
+from tasks_app.domain.core.claims import candidates, claims, reservation
+from tasks_app.domain.core.claims.values import Candidate, EmptyReason, Offer, in_order
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

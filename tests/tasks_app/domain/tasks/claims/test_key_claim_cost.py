@@ -3,8 +3,8 @@
 import pytest
 
 from tasks_app.databases.transactions import run_transaction
+from tasks_app.domain.core.claims import claims
 from tasks_app.domain.fairness import backlogs
-from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401

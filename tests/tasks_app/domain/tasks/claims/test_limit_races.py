@@ -5,9 +5,9 @@ from types import ModuleType
 
 import pytest
 
+from tasks_app.domain.core.claims import capacity, reservation
+from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.limits import key_gates
-from tasks_app.domain.tasks.claims import capacity, reservation
-from tasks_app.domain.tasks.dispatch import run_cycle
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant

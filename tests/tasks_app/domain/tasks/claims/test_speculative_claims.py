@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.core.claims import claims
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, statements, work_of
 from tests.tasks_app import factories as f
 

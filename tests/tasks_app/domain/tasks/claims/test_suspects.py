@@ -7,7 +7,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app import ids
-from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.core.claims import claims
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Lane, TaskState
 from tests.tasks_app import factories as f

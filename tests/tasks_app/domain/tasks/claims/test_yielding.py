@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.domain.tasks.claims.yields import choose
+from tasks_app.domain.core.claims.yields import choose
 
 
 class Reservation(NamedTuple):

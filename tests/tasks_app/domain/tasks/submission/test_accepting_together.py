@@ -10,9 +10,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks_app.databases.transactions import transaction_deadline
-from tasks_app.domain.tasks.submission import batches, duplicates, submission
-from tasks_app.domain.tasks.submission.batches import ItemResult, Verdict
-from tasks_app.domain.tasks.submission.submission import Submission
+from tasks_app.domain.core.submission import batches, duplicates, submission
+from tasks_app.domain.core.submission.batches import ItemResult, Verdict
+from tasks_app.domain.core.submission.submission import Submission
 from tasks_app.errors import OrbitError
 from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.observability import telemetry

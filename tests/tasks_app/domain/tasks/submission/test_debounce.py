@@ -6,12 +6,13 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.submission import submission
-from tasks_app.domain.tasks.workflows import descendants
-from tasks_app.domain.tasks.workflows.children import ParentWaker
-from tasks_app.domain.upkeep import checks, retention, row_checks
-from tasks_app.domain.upkeep.retention import pacing
+from tasks_app.domain import retention
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.retention import pacing
+from tasks_app.domain.upkeep import checks, row_checks
+from tasks_app.domain.workflows import descendants
+from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst, Wait
 from tasks_app.rules.attempt_items import Answer

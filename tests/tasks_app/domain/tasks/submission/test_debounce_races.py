@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks.submission import group_commit
+from tasks_app.domain.core.submission import group_commit
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.debounce import Debounce
 from tasks_app.states import TaskState

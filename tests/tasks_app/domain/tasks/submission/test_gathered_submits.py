@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tasks_app.domain.tasks.submission import group_commit
-from tasks_app.domain.tasks.submission.submission import Accepted
+from tasks_app.domain.core.submission import group_commit
+from tasks_app.domain.core.submission.submission import Accepted
 from tests.support.domain.submissions import accept, kind, poison, while_one_is_under_way
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding

@@ -3,8 +3,8 @@
 import pytest
 
 from tasks_app.databases.crash_points import FaultInjected
-from tasks_app.domain.tasks.claims import reservation
-from tasks_app.domain.tasks.submission import immediate_claim
+from tasks_app.domain.core.claims import reservation
+from tasks_app.domain.core.submission import immediate_claim
 from tasks_app.errors import QueueFull
 from tasks_app.runtime import hints
 from tests.support.database_proxy import Loss, When

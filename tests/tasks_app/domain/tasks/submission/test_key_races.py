@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.controls import bulk_replay, replays
+from tasks_app.domain.core.submission import batches
 from tasks_app.domain.plans.firing import trigger
-from tasks_app.domain.tasks.controls import bulk_replay, replays
-from tasks_app.domain.tasks.submission import batches
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState
 from tests.support.domain.plans import make

@@ -8,9 +8,9 @@ import pytest
 from django.db import connection
 
 from tasks_app import migrations
-from tasks_app.domain.tasks.ledger import watches
+from tasks_app.contract.endings import EndingKind
+from tasks_app.domain.core.ledger import watches
 from tasks_app.models import TaskTag
-from tasks_app.shared.endings import EndingKind
 from tasks_app.states import TaskState
 from tests.support.placeholders import PLACEHOLDER
 from tests.tasks_app import factories as f

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.submission import registry, submission
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.submission import registry, submission
 from tasks_app.errors import (
     ApplicationFull,
     FailedPrecondition,

@@ -7,8 +7,8 @@ import pytest
 from django.db import connection
 
 from tasks_app.databases import crash_points
-from tasks_app.domain.tasks.submission import admission, submission
-from tasks_app.domain.tasks.submission.values import KeyTaken
+from tasks_app.domain.core.submission import admission, submission
+from tasks_app.domain.core.submission.values import KeyTaken
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, QueueFull, Unavailable
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState

@@ -7,17 +7,17 @@ import pytest
 
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.cancels import standing_cancels
+from tasks_app.domain.controls import bulk_replay, replays
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.records import references
+from tasks_app.domain.core.records.inquiry_rows import open_inquiry
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.core.sweeps.sweeps import sweep_due
+from tasks_app.domain.merging.unique_keys import UniqueKeyHeld
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks.cancels import standing_cancels
-from tasks_app.domain.tasks.controls import bulk_replay, replays
-from tasks_app.domain.tasks.queries import task_lists
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.records import references
-from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
-from tasks_app.domain.tasks.submission import submission
-from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
-from tasks_app.domain.tasks.sweeps.sweeps import sweep_due
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.queries import task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.errors import AlreadyExists, IdempotencyConflict, PermissionDenied, QueueFull
 from tasks_app.models import PlanFiring, Task
 from tasks_app.states import UNFINISHED, InquiryKind, TaskState

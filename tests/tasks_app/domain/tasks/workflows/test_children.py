@@ -10,15 +10,15 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import task_lists, wait_reasons
-from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows import children
-from tasks_app.domain.tasks.workflows.children import ParentWaker
-from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.attempts import attempts
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.queries import task_lists, wait_reasons
+from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.workflows import children
+from tasks_app.domain.workflows.children import ParentWaker
+from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer, Wait
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import hints

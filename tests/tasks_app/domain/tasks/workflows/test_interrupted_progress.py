@@ -1,7 +1,7 @@
 """A workflow that gets further between orderly stops of its workers uses up no retries."""
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tasks_app.domain.tasks.workflows import steps
+from tasks_app.domain.workflows import steps
 from tasks_app.limits import KIB
 from tasks_app.models import Step
 from tasks_app.rules.attempt_items import StepEvent

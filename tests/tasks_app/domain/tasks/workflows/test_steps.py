@@ -9,11 +9,11 @@ import pytest
 from django.apps import apps
 from django.db import connection
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows import steps
-from tasks_app.domain.tasks.workflows.inheritance import Edits, Records
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.workflows import steps
+from tasks_app.domain.workflows.inheritance import Edits, Records
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
 from tasks_app.models import Step

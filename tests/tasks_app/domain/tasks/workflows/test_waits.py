@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import wait_reasons
-from tasks_app.domain.tasks.workflows import steps
+from tasks_app.domain.controls import replays
+from tasks_app.domain.core.claims.claims import Offer
+from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.workflows import steps
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import HORIZON_MS_MAX, STEPS_MAX
 from tasks_app.observability.telemetry import SIGNALS

@@ -27,14 +27,15 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError, OutputWrapper
 
+from orbit_sdk.contract.stop_signals import exit_on_stop_signal
 from orbit_sdk.contrib.django.management.base import ServiceCommand
-from orbit_sdk.contrib.django.mounts import mounted_path
-from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
 from orbit_sdk.contrib.django.server.guards import admit_worker, development_guard, guard_for
+from orbit_sdk.contrib.django.server.mounts import mounted_path
 from orbit_sdk.contrib.django.server.options import project_folder
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.contrib.django.worker.green_threads import patching_notice
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.contrib.django.worker.serving import ProjectService
@@ -42,7 +43,6 @@ from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.internals.django import command_line, is_from_command_line
-from orbit_sdk.shared.stop_signals import exit_on_stop_signal
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.reporting.events import EventLog

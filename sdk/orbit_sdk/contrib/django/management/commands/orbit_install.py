@@ -7,6 +7,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
+from orbit_sdk.contract.publication import is_published
+from orbit_sdk.contract.stop_signals import exit_on_stop_signal
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.contrib.django.server.installer import install_server, objection_to_python
@@ -18,9 +21,6 @@ from orbit_sdk.contrib.django.server.package_source import (
     server_extras,
 )
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.publication import is_published
-from orbit_sdk.shared.stop_signals import exit_on_stop_signal
-from orbit_sdk.shared.version import VERSION
 
 
 class Command(BaseCommand):

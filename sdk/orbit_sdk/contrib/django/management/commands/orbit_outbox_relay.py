@@ -15,17 +15,17 @@ from django.utils import timezone
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
+from orbit_sdk.contract.stop_signals import stop_signals
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.base import ServiceCommand
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
 from orbit_sdk.contrib.django.outbox.relay.relay import POLL_SECONDS, Relay, RoundResult
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.guards import guard_for
+from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import BATCH_ITEMS_MAX
-from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.supervision.health import Health, serving_health

@@ -26,6 +26,8 @@ from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
 from django.db import router
 
+from orbit_sdk.contract.fingerprints import OUTBOX_VARIABLE
+from orbit_sdk.contract.outbox.exports import entries_to_export, write_export
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -35,8 +37,6 @@ from orbit_sdk.contrib.django.server.installed import server_command, server_env
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.shared.fingerprints import OUTBOX_VARIABLE
-from orbit_sdk.shared.outbox.exports import entries_to_export, write_export
 
 FINISHED_STATUSES = (0, 3)  # With 3, the server has listed entries that it cannot recover.
 

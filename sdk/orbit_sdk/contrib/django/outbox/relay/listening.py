@@ -21,9 +21,9 @@ from typing import Any
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from orbit_sdk.contract import notifications
+from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS
 from orbit_sdk.contrib.django.outbox.wakeups import STREAM, WakeUps, channel_of, uses_notifications
-from orbit_sdk.shared import notifications
-from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 
 _log = logging.getLogger("orbit_sdk.outbox")
 DISTRUST_SECONDS = 25 * 3600.0  # more than a day, because a missed entry may come from a daily job

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
+from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS, Listener
 
 # The longest pause while the worker has no free slot. It must be short, because it also delays urgent tasks, and tasks
 # for other workers.

@@ -1,4 +1,4 @@
-"""Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.shared.outbox.relay`, with pauses."""
+"""Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.contract.outbox.relay`, with pauses."""
 
 import logging
 import math
@@ -13,24 +13,24 @@ from django.db import ProgrammingError, close_old_connections, connections
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
+from orbit_sdk.contract.outbox import statements
+from orbit_sdk.contract.outbox.erasures import erase_ended
+from orbit_sdk.contract.outbox.pruning import PRUNE_ENTRIES, Pruner
+from orbit_sdk.contract.outbox.relay import RoundResult as RoundResult
+from orbit_sdk.contract.outbox.relay import Rounds
+from orbit_sdk.contract.outbox.table import OutboxTable
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, retry_all
 from orbit_sdk.contrib.django.outbox.relay.listening import Announcements
 from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
 from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
 from orbit_sdk.contrib.django.outbox.relay.turns import Turns
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.sharing.leases import Lease
+from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.errors import InvalidRequest, OrbitError
 from orbit_sdk.internals.django import can_delete_in_sql
-from orbit_sdk.limits import BATCH_ITEMS_MAX
-from orbit_sdk.shared.outbox import statements
-from orbit_sdk.shared.outbox.erasures import erase_ended
-from orbit_sdk.shared.outbox.pruning import PRUNE_ENTRIES, Pruner
-from orbit_sdk.shared.outbox.relay import RoundResult as RoundResult
-from orbit_sdk.shared.outbox.relay import Rounds
-from orbit_sdk.shared.outbox.table import OutboxTable
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")

@@ -12,9 +12,13 @@ from dataclasses import dataclass
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.queue_names import look_up_again
+from orbit_sdk.contract.outbox import too_old
+from orbit_sdk.contract.outbox.orbit import Orbit
+from orbit_sdk.contract.outbox.pruning import Release
+from orbit_sdk.contract.outbox.rows import BODY_BYTES_MAX, PATH, Answer, Row, Status, Unsendable, body_of, queue_of
 from orbit_sdk.contrib.django.defining.submissions import find_same_call
 from orbit_sdk.contrib.django.outbox.entries import decode_request
-from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.encoding import wire
 from orbit_sdk.errors import (
     ApiError,
@@ -28,10 +32,6 @@ from orbit_sdk.errors import (
     Unauthenticated,
     UnverifiableResponse,
 )
-from orbit_sdk.shared.outbox import too_old
-from orbit_sdk.shared.outbox.orbit import Orbit
-from orbit_sdk.shared.outbox.pruning import Release
-from orbit_sdk.shared.outbox.rows import BODY_BYTES_MAX, PATH, Answer, Row, Status, Unsendable, body_of, queue_of
 
 # Until a row has failed this often, an unanswered request counts as an outage without a probe.
 ATTEMPTS_BEFORE_PROBE = 3

@@ -12,8 +12,8 @@ import threading
 import time
 from collections import deque
 
-from orbit_sdk.contrib.django.leases import Lease
-from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
+from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS, Listener
+from orbit_sdk.contrib.django.sharing.leases import Lease
 
 STREAM_WAKE_UPS = 5  # This many wake-ups within STREAM_SECONDS are a stream.
 STREAM_SECONDS = 1.0

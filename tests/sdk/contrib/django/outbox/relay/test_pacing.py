@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS
 from orbit_sdk.contrib.django.outbox.relay import pacing
 from orbit_sdk.contrib.django.outbox.relay.pacing import SATURATED_GATHER_SECONDS, Pacer
-from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 
 INTERVAL = 1.0
 

@@ -1,0 +1,1 @@
+"""The system checks of a Django project. `apps.py` registers them."""

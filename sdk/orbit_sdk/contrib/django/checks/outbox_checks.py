@@ -1,0 +1,126 @@
+"""Checks that outbox entries are written where a relay reads them. `checks/project.py` registers these system checks.
+
+Here, a *tenant* is one of django-tenants or django-pgschemas, which give each tenant a PostgreSQL schema.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+from django.conf import settings
+from django.core.checks import CheckMessage, Warning
+from django.db import connections, router
+from django.db.models import Count
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+
+UNREAD_MINUTES = 10
+_TABLE = OutboxEntry._meta.db_table
+_VENDORS = ("postgresql", "mysql", "sqlite")
+_SCHEMAS_SHOWN = 5
+_REMOVE_TABLES = (
+    "In each tenant's schema that has the tables orbit_outbox_*, send the waiting entries with "
+    "`orbit_outbox_relay --once`, and then drop those tables."
+)
+
+
+def check_tenant_apps(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Report settings that install Orbit's app in each tenant's schema.
+
+    This is a warning, because a project may enqueue only in the public schema, or relay each tenant itself.
+    """
+    config = OutboxEntry._meta.app_config
+    names = {config.name, f"{type(config).__module__}.{type(config).__name__}"}
+    for setting, installed in _tenant_apps().items():
+        if names.intersection(installed):
+            yield Warning(
+                f"{config.name!r} is in {setting}, so each tenant has its own outbox. Relays read only that of the "
+                "public schema, so tasks that are enqueued for a tenant never run.",
+                hint=f"List it only among the shared apps, and migrate. {_REMOVE_TABLES}",
+                id="orbit_sdk.W016",
+            )
+
+
+def check_unread_outboxes(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Report outboxes that no relay reads, by looking into the databases.
+
+    This finds what settings do not show, such as tables that were left behind, or a router that follows the request.
+    """
+    for alias in databases or ():
+        vendor = connections[alias].vendor
+        if vendor == "postgresql" and _tenant_apps():
+            yield from _check_tenant_schemas(alias)
+        if vendor in _VENDORS and router.allow_migrate_model(alias, OutboxEntry) and _has_outbox(alias):
+            yield from _check_unread_entries(alias)
+
+
+def _tenant_apps() -> dict[str, Sequence[str]]:
+    """Return the apps that are installed in the tenants' schemas, by the name of the setting that lists them."""
+    # TENANT_TYPES and TENANT_APPS are settings of django-tenants, and TENANTS is that of django-pgschemas.
+    setting = "TENANT_TYPES" if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False) else "TENANTS"
+    tenant_types = getattr(settings, setting, None)
+    apps_by_setting = {}
+    if isinstance(tenant_types, Mapping):
+        for name, tenant_type in tenant_types.items():
+            if name != _public_schema() and isinstance(tenant_type, Mapping) and "APPS" in tenant_type:
+                apps_by_setting[f"{setting}[{name!r}]['APPS']"] = tenant_type["APPS"]
+    if apps_by_setting:
+        return apps_by_setting
+    apps_of_all_tenants = getattr(settings, "TENANT_APPS", None)
+    return {"TENANT_APPS": apps_of_all_tenants} if apps_of_all_tenants else {}
+
+
+def _public_schema() -> str:
+    return str(getattr(settings, "PUBLIC_SCHEMA_NAME", "public"))
+
+
+def _check_tenant_schemas(alias: str) -> Iterator[CheckMessage]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(
+            "SELECT schemaname FROM pg_tables WHERE tablename = %s AND schemaname <> %s ORDER BY 1 LIMIT %s",
+            [_TABLE, _public_schema(), _SCHEMAS_SHOWN],
+        )
+        schemas = [name for (name,) in cursor.fetchall()]
+    if schemas:
+        yield Warning(
+            f"Tenants' schemas, such as {', '.join(schemas)}, have their own table {_TABLE}. Their tasks are written "
+            "there, and no relay reads them.",
+            hint=_REMOVE_TABLES,
+            id="orbit_sdk.W016",
+        )
+
+
+def _has_outbox(alias: str) -> bool:
+    """Whether the table and its `destination` column exist. `migrate` runs the check before it creates them."""
+    introspection = connections[alias].introspection
+    with connections[alias].cursor() as cursor:
+        if _TABLE not in introspection.table_names(cursor):
+            return False
+        return any(column.name == "destination" for column in introspection.get_table_description(cursor, _TABLE))
+
+
+def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
+    """Report entries that have long been due and were never tried, with the command that would send them."""
+    due_before = timezone.now() - timedelta(minutes=UNREAD_MINUTES)
+    unread = OutboxEntry.objects.using(alias).filter(
+        state=OutboxState.PENDING, attempts=0, next_attempt_at__lt=due_before
+    )
+    if alias == router.db_for_write(OutboxEntry):
+        unread = unread.exclude(destination__in=(MAIN, destination_of(None)))  # `manage.py orbit` sends these.
+    for destination, count in unread.values_list("destination").annotate(Count("id")).order_by("destination"):
+        command = f"manage.py orbit_outbox_relay --database {alias}"
+        backend = alias_in(destination)
+        hint = f"Run `{command}`." if backend == MAIN else f"Run `{command} --backend {backend}`."
+        # A destination is an alias in TASKS, or MAIN. The suffix marks entries for the development server.
+        if destination.endswith(DEVELOPMENT):
+            hint = f"They are for the development server, so use its settings. {hint}"
+        elif destination not in (MAIN, *map(destination_of, orbit_backends())):
+            hint = f"Restore TASKS[{destination!r}] with the OPTIONS of the process that enqueued them. {hint}"
+        yield Warning(
+            f"No relay has read {count:,} of the outbox entries in the database {alias!r} for more than "
+            f"{UNREAD_MINUTES} minutes. `manage.py orbit` sends those of only one database and backend.",
+            hint=hint,
+            id="orbit_sdk.W017",
+        )

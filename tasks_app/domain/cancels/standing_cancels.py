@@ -1,0 +1,129 @@
+"""Applies a bulk cancel to the tasks that were enqueued before it, but reach Orbit after it.
+
+Orbit cannot search a project's outbox, so it stores the filter, and relays say when each task was enqueued. A matching
+task is accepted and canceled in one transaction, so that it has a result and its idempotency key is taken.
+"""
+
+import json
+import time
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple, Self
+
+from tasks_app import ids, models
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.queries.reads import TaskView
+from tasks_app.instants import US_PER_SECOND, to_datetime
+from tasks_app.models import ActorKind
+
+TRANSIT_US_MAX: Final = US_PER_SECOND  # A sender's clock counts as right if it differs by no more than this.
+_CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
+
+
+class Criteria(NamedTuple):
+    """What an arriving task must match. None matches everything. The field names are part of the stored form."""
+
+    queue_ids: Sequence[str] | None = None
+    states: Sequence[str] | None = None
+    handler: str | None = None
+    handler_label: str | None = None
+    priorities: Sequence[int] | None = None
+    resource_key: str | None = None
+    fairness_key: str | None = None
+    enqueued_from: int | None = None
+    tag: str | None = None
+
+    def matches(self, task: TaskView) -> bool:
+        return (
+            (self.queue_ids is None or task.queue_id in self.queue_ids)
+            and self.handler in (None, task.handler)
+            and self.handler_label in (None, task.handler, f"{task.handler}@{task.handler_version}")
+            and (self.priorities is None or task.priority in self.priorities)
+            and self.resource_key in (None, task.resource_key)
+            and self.fairness_key in (None, task.fairness_key)
+            and self.tag in (None, *task.tags)
+        )
+
+    def encode(self) -> str:
+        return json.dumps(self._asdict())
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        return cls(**json.loads(text))
+
+
+class StandingCancel(NamedTuple):
+    enqueued_before: int
+    criteria: Criteria
+    actor: Actor
+    reason: str | None
+
+    @classmethod
+    def from_row(cls, enqueued_before: int, criteria: str, actor_kind: str, actor: str, reason: str | None) -> Self:
+        return cls(enqueued_before, Criteria.decode(criteria), Actor(ActorKind(actor_kind), actor), reason)
+
+    def covers(self, task: TaskView, enqueued_at: int) -> bool:
+        criteria = self.criteria
+        is_in_period = (criteria.enqueued_from or 0) <= enqueued_at < self.enqueued_before
+        has_wanted_state = criteria.states is None or task.state in criteria.states
+        return is_in_period and has_wanted_state and criteria.matches(task)
+
+
+def store(namespace_ids: Sequence[str], cancel: StandingCancel) -> None:
+    """Stores the cancel for each namespace. Storing it twice has no further effect.
+
+    The caller must have checked the actor's permission.
+    """
+
+    def run(tx: Tx) -> None:
+        models.StandingCancel.objects.bulk_create(
+            models.StandingCancel(
+                cancel_id=ids.new_id(tx.now_us),
+                namespace_id=namespace_id,
+                enqueued_before=to_datetime(cancel.enqueued_before),
+                criteria=cancel.criteria.encode(),
+                actor_kind=cancel.actor.kind,
+                actor=cancel.actor.name,
+                reason=cancel.reason,
+            )
+            for namespace_id in namespace_ids
+        )
+
+    run_idempotent_transaction(run)
+
+
+def query(namespace_id: str, enqueued_at: int) -> Query:
+    return (
+        "SELECT enqueued_before, criteria, actor_kind, actor, reason FROM orbit_standing_cancel"
+        " WHERE namespace_id = %s AND enqueued_before > %s ORDER BY enqueued_before",
+        [namespace_id, enqueued_at],
+    )
+
+
+def exists(namespace_id: str, enqueued_at: int | None) -> Query:
+    if enqueued_at is None:
+        return "FALSE", ()
+    sql, params = query(namespace_id, enqueued_at)
+    return f"EXISTS ({sql})", params
+
+
+def clock_correction(sent_at: int) -> int:
+    """Returns what to add to a sender's times to get the database's, given when it sent its request.
+
+    A small difference is assumed to be the request's time in transit, and is not corrected.
+    """
+    monotonic_us = time.monotonic_ns() // 1000
+    # The estimate usually saves reading the database's clock.
+    estimated_now = monotonic_us + _clock_offset_us(monotonic_us // _CLOCK_READ_EVERY_US)
+    if abs(estimated_now - sent_at) <= TRANSIT_US_MAX:
+        return 0
+    difference = database_now_us() - sent_at
+    return difference if abs(difference) > TRANSIT_US_MAX else 0
+
+
+@lru_cache(maxsize=1)
+def _clock_offset_us(_period: int) -> int:
+    """Returns how far the database's clock is ahead of the monotonic one. `_period` only makes the cache expire."""
+    return database_now_us() - time.monotonic_ns() // 1000

@@ -1,0 +1,118 @@
+"""Makes delayed and retrying tasks due at an operator's request.
+
+Only `available_at` changes. The sweep and the claim then treat the task like any other that has become due, so every
+pause and limit applies. Becoming due has no event and keeps the revision.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from django.db.models import Q
+
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import rows
+from tasks_app.domain.queries import task_lists
+from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.sequences import sequences
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows import waits
+from tasks_app.errors import FailedPrecondition, NotFound, OrbitError, PermissionDenied, RevisionConflict
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
+from tasks_app.models import Task
+from tasks_app.states import NOT_STARTED, Lane, TaskState
+
+AUDIT_ACTION: Final = "task.run_now"
+PAGE_TASKS_MAX: Final = 200
+IS_DELAYED: Final = Q(attempts=0)  # among SCHEDULED tasks: it waits for its first attempt
+# Matches the SCHEDULED tasks that are delayed or wait for a retry. `select_page` has the same conditions in SQL.
+CAN_RUN_EARLY: Final = (Q(lane=Lane.BACK_OFF) | IS_DELAYED) & ~sequences.IS_BEHIND
+_WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
+_ALREADY_DUE: Final = "the task is already due, but is held back, for example by a rate limit"
+
+
+def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> None:
+    def run(tx: Tx) -> None:
+        ledger = Ledger(tx)
+        _make_due(ledger, rows.lock_own(tx, principal, task_id), revision, reason, actor)
+        ledger.flush()
+
+    run_idempotent_transaction(run)
+
+
+def run_many_now(
+    principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
+) -> dict[str, OrbitError | None]:
+    def run(tx: Tx) -> dict[str, OrbitError | None]:
+        refusals: dict[str, OrbitError | None] = dict.fromkeys(revisions)
+        ledger = Ledger(tx)
+        locked = rows.lock(tx, revisions)
+        for task_id, revision in revisions.items():
+            try:
+                _make_due(ledger, rows.require_visible(principal, locked.get(task_id)), revision, reason, actor)
+            except (NotFound, PermissionDenied, FailedPrecondition, RevisionConflict) as refusal:
+                refusals[task_id] = refusal
+        ledger.flush()
+        return refusals
+
+    return run_idempotent_transaction(run)
+
+
+def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | None, actor: Actor) -> None:
+    now_us = ledger.tx.now_us
+    if row.state not in NOT_STARTED:
+        message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
+        raise rows.wrong_state(row, "cannot be run now", message)
+    if sequences.is_behind(row):
+        raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
+    rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
+    if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
+        return
+    # A wait cannot be cut short. If its own end has passed, the task is only postponed or throttled.
+    wait = waits.current(row) if row.attempts else None
+    if wait is not None:
+        is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
+        raise rows.wrong_state(row, "cannot be run now", _ALREADY_DUE if is_already_due else _WORKFLOW_WAIT)
+    data = {"attempt": row.attempts + 1, "was_due_at": format_rfc3339(row.available_at)}
+    ledger.note(row, changes={"available_at": now_us})
+    ledger.write_audit(actor, AUDIT_ACTION, row, revision=revision, reason=reason, data=data)
+
+
+@dataclass(frozen=True, slots=True)
+class Criteria:
+    queue_id: str | None
+    handler: str | None
+    fairness_key: str | None
+    error_code: str | None
+    delayed: bool
+    tag: str | None = None
+
+
+def select_page(
+    principal: Principal, criteria: Criteria, *, as_of: int, after: str | None
+) -> tuple[dict[str, int], str | None]:
+    wanted = TaskFilter(
+        queue_id=criteria.queue_id,
+        states=[TaskState.SCHEDULED],
+        handler=criteria.handler,
+        fairness_key=criteria.fairness_key,
+        tag=criteria.tag,
+        created_to=as_of + 1,
+    )
+    has_wanted_wait = "(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s"
+    conditions: list[Query] = [
+        (has_wanted_wait, [Lane.BACK_OFF.value]),
+        ("t.available_at > %s", [as_of]),
+        (f"NOT {sequences.IS_BEHIND_SQL}", []),
+    ]
+    if criteria.error_code is not None:
+        conditions.append(("t.error_code = %s", [criteria.error_code]))
+    task_ids, position = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=after, also=conditions)
+    if not task_ids:
+        return {}, position
+    unchanged = with_ids(Task, task_ids).filter(updated_at__lte=to_datetime(as_of))
+    return dict(unchanged.values_list("task_id", "revision")), position

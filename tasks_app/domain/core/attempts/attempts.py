@@ -1,0 +1,132 @@
+"""Starts, renews, finishes and releases attempts on behalf of workers.
+
+Each operation is one transaction, is safe to repeat, and returns one result per item. An item must match the attempt id
+and fencing token in the locked row, so a worker that has lost its lease is refused however late its message arrives.
+With `wait=False`, an item whose task is locked is answered LOCKED.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.core.attempts import finishing, releasing, renewing, starting
+from tasks_app.domain.core.attempts.starting import StartBatch
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.rows import LockedTasks
+from tasks_app.domain.fairness.backlogs import KeyLimit
+from tasks_app.rules.attempt_items import (
+    FREES_SLOT,
+    AttemptRef,
+    FinishItem,
+    Item,
+    ReleaseItem,
+    RenewItem,
+    Result,
+    StartItem,
+)
+
+_RATE_LIMIT_RACES_MAX = 8
+_VERBS: dict[type[Item], str] = {FinishItem: "finish", ReleaseItem: "release", StartItem: "start"}
+
+
+def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
+    """Commits any mix of finishes, releases and starts.
+
+    A worker may run a task only after STARTED, which also answers a repeated start. If a finish has freed its slot but
+    `Result.next` is None, its successor needs a `StartItem`.
+    """
+    if not items:
+        return []
+    results = _move_with_retries(items, wait=wait)
+    pass_crash_points(items, "committed")
+    return results
+
+
+def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
+    starts = [item for item in items if isinstance(item, StartItem)]
+    for item in items:
+        if isinstance(item, FinishItem) and item.next_start is not None:
+            starts.append(item.next_start)
+    task_ids = {item.ref.task_id for item in items}
+    return starting.lock_and_authorize(tx, starts, wait=wait, also_lock=task_ids, claim_queries=claim_queries)
+
+
+def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:
+    """Moves the items in the caller's transaction, which ends with `flush_and_spend`.
+
+    Starts come last, so that they can use the freed permits, and so that no task changes its state twice.
+    """
+    finishes = [item for item in items if isinstance(item, FinishItem)]
+    releases = [item for item in items if isinstance(item, ReleaseItem)]
+    starts = [item for item in items if isinstance(item, StartItem)]
+
+    finished = finishing.finish_all(ledger, batch.tasks, finishes)
+    released = [releasing.release_one(ledger, batch.tasks, item.ref) for item in releases]
+    batch.free_finished_slots(ledger)  # The limits were read before those attempts ended.
+    finished = [_with_successor(ledger, batch, item, result) for item, result in zip(finishes, finished, strict=True)]
+    started = starting.start_all(ledger, batch, starts)
+
+    by_kind: dict[type[Item], Iterator[Result]] = {
+        FinishItem: iter(finished),
+        ReleaseItem: iter(released),
+        StartItem: iter(started),
+    }
+    return [next(by_kind[type(item)]) for item in items]
+
+
+def _with_successor(ledger: Ledger, batch: StartBatch, item: FinishItem, finished: Result) -> Result:
+    if item.next_start is None or finished.answer not in FREES_SLOT:
+        return finished
+    return replace(finished, next=starting.start_successor(ledger, batch, item.next_start))
+
+
+def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
+    if not items:
+        return []
+
+    def run(tx: Tx) -> list[Result]:
+        tasks = LockedTasks(tx, {item.ref.task_id for item in items}, wait=wait)
+        ledger = Ledger(tx)
+        results = renewing.renew_all(ledger, tasks, items)
+        ledger.flush()
+        crash_points.point("renew.before_commit")
+        return results
+
+    return run_idempotent_transaction(run)
+
+
+def release_in(ledger: Ledger, items: Sequence[AttemptRef], *, wait: bool) -> list[Result]:
+    """The caller flushes the ledger."""
+    tasks = LockedTasks(ledger.tx, {item.task_id for item in items}, wait=wait)
+    return [releasing.release_one(ledger, tasks, item) for item in items]
+
+
+def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
+    for _ in range(_RATE_LIMIT_RACES_MAX):
+        try:
+            return _move_once(items, wait=wait)
+        except starting.BudgetConflict, KeyLimit:
+            continue
+    # Every race was lost. Tasks with a rate limit are answered LIMITED, so that the others can start.
+    return _move_once(items, wait=wait, refuse_rate_limited=True)
+
+
+def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool = False) -> list[Result]:
+    def run(tx: Tx) -> list[Result]:
+        batch = lock(tx, items, wait=wait)
+        if refuse_rate_limited:
+            batch.treat_budgets_as_spent()
+        ledger = Ledger(tx)
+        results = move_in(ledger, batch, items)
+        starting.flush_and_spend(ledger, batch)
+        pass_crash_points(items, "before_commit")
+        return results
+
+    return run_idempotent_transaction(run)
+
+
+def pass_crash_points(items: Sequence[Item], boundary: str) -> None:
+    for kind in set(map(type, items)):
+        crash_points.point(f"{_VERBS[kind]}.{boundary}")

@@ -1,0 +1,250 @@
+"""Ends an attempt, when its worker reports an outcome or its lease expires. `ending_of` decides the task's fate."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from django.conf import settings
+
+from tasks_app.contract.backoff import jitter_of
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.attempts import shutdown_reports
+from tasks_app.domain.core.attempts.late_reports import LateReports
+from tasks_app.domain.core.attempts.task_errors import error_to_store
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import inquiry_rows, uncounted_attempts
+from tasks_app.domain.core.records.inquiry_rows import Declarations
+from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
+from tasks_app.domain.workflows import waits
+from tasks_app.instants import US_PER_MS, US_PER_SECOND
+from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
+from tasks_app.observability import telemetry
+from tasks_app.observability.task_metrics import recorder
+from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait
+from tasks_app.rules.endings import Ending, Report, ending_of
+from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
+
+_REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
+
+
+def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
+    late_reports = LateReports(ledger, items)
+    declarations = Declarations(ledger.tx, tasks.rows.values())
+    results: list[Result] = []
+    committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
+    for item in items:
+        digest = item.digest()
+        report_key = (item.ref.attempt_id, digest)
+        running_row = tasks.running(item.ref)
+        if item.ref.task_id in tasks.busy:
+            result = tasks.refusal(item.ref)
+        elif report_key in committed:
+            result = replace(committed[report_key], answer=Answer.ALREADY)
+        elif running_row is None:
+            result = late_reports.answer(item, digest, tasks.rows.get(item.ref.task_id))
+        elif shutdown_reports.is_shutdown_report(item):
+            result = _accept_shutdown_report(ledger, item, digest, running_row, declarations)
+        else:
+            result = _finish_running(ledger, item, digest, running_row, declarations)
+        if result.answer is Answer.COMMITTED:
+            committed[report_key] = result
+        results.append(result)
+    return results
+
+
+def _finish_running(
+    ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
+) -> Result:
+    tx, attempt_id = ledger.tx, item.ref.attempt_id
+    ending = _decide_ending(tx, row, item, declarations)
+    message = _validation_error(tx, item, ending)
+    if message is not None:
+        return Result(attempt_id, Answer.INVALID, message=message)
+    _record_metrics(tx, row, item, ending)
+    if item.snooze is not None:
+        _hold_other_tasks(ledger, row, item.snooze)
+    ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
+    _move_task(ledger, row, ending, item)
+    return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+
+
+def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
+    """Ends the attempt of a locked RUNNING task whose lease has expired."""
+    tx = ledger.tx
+    assert row.attempt_id is not None
+    declarations = declarations or Declarations(tx, [row])
+    if declarations.has_stopped(row):
+        _apply_shutdown_report(ledger, row, declarations)
+        return
+    ledger.end_attempt(row.attempt_id, AttemptState.LOST)
+    ending = _decide_ending(tx, row, item=None, declarations=declarations)
+    _end_or_retry(ledger, row, ending, item=None)
+    tx.after_commit(telemetry.LEASES_LOST.inc)
+
+
+def _accept_shutdown_report(
+    ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
+) -> Result:
+    if declarations.has_stopped(row):
+        return Result(item.ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+    shutdown_reports.store(ledger, row, item, digest)
+    return Result(item.ref.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+
+
+def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarations) -> None:
+    item, digest, stopped_at = shutdown_reports.read(row)
+    ending = _decide_ending(ledger.tx, row, item, declarations, stopped_at=stopped_at)
+    _record_metrics(ledger.tx, row, item, ending)
+    ledger.end_attempt(item.ref.attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
+    _end_or_retry(ledger, row, ending, item)
+
+
+# -- Deciding
+
+
+def _decide_ending(
+    tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
+) -> Ending:
+    """Returns how the attempt ends, and may open an inquiry. An expired lease has no `item`.
+
+    Reading the worker's declaration takes a query, so a first decision is made without it.
+    """
+    assert row.attempt_id is not None
+    report = Report.LEASE_ENDED if item is None else item.outcome
+    decide = partial(
+        ending_of,
+        report=report,
+        now_us=tx.now_us,
+        max_losses=settings.ORBIT.max_losses,
+        random_unit=jitter_of(row.attempt_id),
+    )
+    running = row.as_running()
+    if item is not None:
+        decide = partial(
+            decide, retryable=item.retryable, retry_requested=item.retry_requested, retry_after_ms=item.retry_after_ms
+        )
+    if stopped_at is not None:
+        running = replace(running, ends_with_drain=True)
+        if running.attempt_timeout_at is not None and stopped_at < running.attempt_timeout_at:
+            running = replace(running, attempt_timeout_at=None)  # Its code has not exceeded the timeout.
+    if report in _REPORTS_THAT_MAY_RETRY and _may_have_waited(row):
+        running = replace(running, uncounted=uncounted_attempts.count(tx, row.task_id))
+    if running.ends_with_drain:
+        running = replace(running, has_made_progress=uncounted_attempts.has_made_progress(tx, row))
+
+    ending = decide(running)
+    if not _is_effect_in_doubt(row, report, ending):
+        return ending
+    declared = declarations.of(row)
+    inquiry_rows.open_if_declared(tx, row, declared)
+    has_reconcile = declared.kind is InquiryKind.TASK
+    return decide(replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
+
+
+def _may_have_waited(row: TaskRow) -> bool:
+    """Whether an earlier attempt may have ended in a wait. Counting the waits takes a query."""
+    earlier_attempts = row.attempts - 1
+    return earlier_attempts > row.losses
+
+
+def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ending) -> bool:
+    """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
+    if ending.retry_at is not None:
+        # Only under ON_REQUEST has the task itself asked for the retry, knowing that its attempt had no effect.
+        return not row.retry_on_request
+    return ending.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
+
+
+def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
+    if ending.invalid and item.outcome is Report.CANCELED:
+        return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
+    if ending.invalid:
+        return "a step is open: report its outcome first (`step` with DONE or UNDONE)"
+    if item.wait is not None and (item.wait.until or 0) > tx.now_us + HORIZON_MS_MAX * US_PER_MS:
+        return f"wait.until must be at most {HORIZON_MS_MAX} ms ahead"
+    return None
+
+
+# -- Recording
+
+
+def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
+    if item.outcome is not Report.LEASE_ENDED:
+        run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
+        tx.after_commit(lambda: recorder.ran((row.queue_id, row.handler_ref), run_seconds))
+    elif ending.losses > row.losses:
+        tx.after_commit(telemetry.LEASES_LOST.inc)
+
+
+def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
+    """Adds the snooze's hold, even if this task is canceled or has expired: others may meet the same rate limit."""
+    until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
+    if snooze.hold is Hold.QUEUE:
+        ledger.holds.add(row.queue_id, None, until)
+    elif snooze.hold is Hold.FAIRNESS_KEY and row.fairness_key is not None:
+        ledger.holds.add(row.queue_id, row.fairness_key, until)
+
+
+def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -> None:
+    may_wait = ending.event is EventType.WAITING  # A task that was canceled or has expired may not.
+    if may_wait and item.snooze is not None:
+        _snooze(ledger, row, item.ref.attempt_id, item.snooze)
+    elif may_wait and item.wait is not None:
+        waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
+    else:
+        _end_or_retry(ledger, row, ending, item)
+        _count_retry_of_ended_task(ledger, row, item)
+
+
+def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> None:
+    until = ledger.tx.now_us + snooze.after_ms * US_PER_MS
+    ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
+    waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
+
+
+def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -> None:
+    """Counts a retry that the worker has reported, although the task has ended and so has no event for it.
+
+    Celery's `self.retry()` is reported as a wait with an error. If it goes to another queue, this task is canceled.
+    """
+    if item.wait is not None and item.error is not None:
+        ledger.count_retry(row)
+
+
+def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
+    error = error_to_store(row, ending, item)
+    changes: dict[str, Any] = {"losses": ending.losses, "error": error.json, "error_code": error.code}
+    if ending.state is TaskState.SUCCEEDED:
+        result = item.result if item is not None else None
+        changes |= {"result": result or "null", "error": None, "error_code": None}
+    elif ending.retry_at is not None:
+        changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
+        changes |= _priority_of_retry(ledger, row)
+    if ending.is_uncounted:
+        changes["max_attempts"] = row.max_attempts + 1
+        ledger.also("UPDATE orbit_attempt SET is_uncounted = %s WHERE attempt_id = %s", [True, row.attempt_id])
+    data: dict[str, Any] = {"attempt": row.attempts}
+    if error.code is not None:
+        data["error_code"] = error.code
+    # A lost atomic attempt may have committed its work, so the ledger opens an inquiry before it lets such a task fail.
+    is_lost = ending.losses > row.losses or ending.attempt_state is AttemptState.LOST
+    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=is_lost)
+
+
+def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
+    if _read_retry_priority(ledger, row.queue_id) != RetryPriority.LOWER:
+        return {}
+    # Under the policy STRICT, the tier is the negated priority, so the two must change together.
+    is_ordered_by_priority = row.tier == -row.priority
+    if not is_ordered_by_priority or row.priority <= STRICT_PRIORITY_MIN:
+        return {}
+    priority = row.priority - 1
+    return {"priority": priority, "tier": -priority}
+
+
+def _read_retry_priority(ledger: Ledger, queue_id: str) -> str | None:
+    if queue_id not in ledger.retry_priorities:
+        sql = "SELECT queue_id, retry_priority FROM orbit_queue WHERE queue_id = %s"
+        ledger.retry_priorities.update(ledger.tx.rows(sql, [queue_id]))
+    return ledger.retry_priorities[queue_id]

@@ -1,0 +1,50 @@
+"""Reads recorded attempts, with the errors and late reports that workers sent for them."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from django.db.models.functions import Coalesce, Length
+
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.domain.core.records.rows import require_own
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.limits import KIB
+from tasks_app.models import Attempt
+
+PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt whose reports reach this many characters
+
+
+def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
+    """Returns the latest percentage and message. The caller checks the scope."""
+    reported = Attempt.objects.filter(task_id=task_id, progress_percent__isnull=False)
+    return reported.order_by("-number").values_list("progress_percent", "progress_message").first()
+
+
+def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -> tuple[list[Attempt], int | None]:
+    """Returns attempts, and the number to continue after (None at the end). Raises NotFound, PermissionDenied."""
+    require_own(principal, task_id)
+    # Large reports that do not fit into the page are never loaded.
+    later = Attempt.objects.filter(task_id=task_id, number__gt=after or 0).order_by("number")
+    reports_length = Coalesce(Length("error"), 0) + Coalesce(Length("late_report"), 0)
+    lengths = list(later.values_list("number", reports_length)[: limit + 1])
+    numbers: list[int] = []
+    total = 0
+    for number, length in lengths[:limit]:
+        numbers.append(number)
+        total += length
+        if total >= PAGE_REPORTS_LENGTH_MAX:
+            break
+    has_more = len(lengths) > len(numbers)
+    attempts = list(later.filter(number__in=numbers))
+    return attempts, numbers[-1] if has_more else None
+
+
+def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
+    """Maps the ids of started attempts within the scope to task ids."""
+    started = with_ids(Attempt, attempt_ids)
+    rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
+    return {
+        attempt_id: task_id
+        for attempt_id, task_id, task_namespace_id, queue_id in rows
+        if task_namespace_id == namespace_id and (queue_scope is None or queue_id in queue_scope)
+    }

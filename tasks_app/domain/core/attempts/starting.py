@@ -1,0 +1,320 @@
+"""Decides whether a reserved task may start, and moves it to RUNNING.
+
+Limits and credentials may have changed since the claim, so a start checks them again. The caller runs
+`lock_and_authorize`, `start_all` and `flush_and_spend`, in that order.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.attempts.renewing import lease_end
+from tasks_app.domain.core.ledger import restored
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import inquiry_rows
+from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
+from tasks_app.domain.limits import key_gates, queue_limits
+from tasks_app.domain.limits.gates import Gate
+from tasks_app.domain.limits.key_gates import KeyGate
+from tasks_app.domain.limits.queue_limits import QueueLimits
+from tasks_app.domain.limits.quotas import spend_statement
+from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
+from tasks_app.domain.workflows import steps
+from tasks_app.errors import Unauthenticated
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.observability import tallies, telemetry
+from tasks_app.observability.task_metrics import recorder
+from tasks_app.rules.attempt_items import Answer, Result, Starter, StartItem
+from tasks_app.states import Action, EventType, TaskState
+
+
+class BudgetConflict(Exception):
+    """Another transaction spent the start budget after this one had read it."""
+
+
+@dataclass(slots=True)
+class _StartLimits:
+    """The limits of a fairness key, a queue or an application, as one transaction uses them up."""
+
+    over_limit: int  # If positive, the number of reserved and running tasks beyond a lowered `max_running`.
+    budget: int | None  # starts left; None without a start rate
+    paused: bool
+    spent: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Grants:
+    """The limits and credentials that a transaction has read, for its claim to reuse."""
+
+    queues: Mapping[str, QueueLimits] = field(default_factory=dict)
+    consumers: Mapping[str, Principal | None] = field(default_factory=dict)  # by credential; None if it may not consume
+
+
+@dataclass(frozen=True, slots=True)
+class StartBatch:
+    tasks: LockedTasks
+    grants: Grants
+    claim_rows: Sequence[Sequence[tuple[Any, ...]]]
+    queues: Mapping[str, _StartLimits]
+    applications: Mapping[str, _StartLimits]
+    keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
+
+    def limits_of(self, row: TaskRow) -> list[_StartLimits]:
+        limits = [self.applications[row.application_id], self.queues[row.queue_id]]
+        of_key = self.limits_of_key(row)
+        return limits if of_key is None else [of_key, *limits]
+
+    def limits_of_key(self, row: TaskRow) -> _StartLimits | None:
+        return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
+
+    def treat_budgets_as_spent(self) -> None:
+        for limits in (*self.queues.values(), *self.applications.values(), *self.keys.values()):
+            if limits.budget is not None:
+                limits.budget = 0
+
+    def free_finished_slots(self, ledger: Ledger) -> None:
+        """Counts the attempts that this transaction has ended. Call it once, before any start."""
+        for owner_id, limits in (*self.queues.items(), *self.applications.items()):
+            limits.over_limit += ledger.running_change(owner_id)
+        for (queue_id, key), limits in self.keys.items():
+            limits.over_limit += ledger.keys.running_change(queue_id, key)
+
+
+def lock_and_authorize(
+    tx: Tx,
+    items: Sequence[StartItem],
+    *,
+    wait: bool,
+    also_lock: Collection[str] = (),
+    claim_queries: Sequence[Query] = (),
+) -> StartBatch:
+    """Locks the tasks, and reads limits and credentials in the same round trip.
+
+    `claim_queries` are the query for a claim's limits, and then its reads of the index.
+    """
+    if not items:
+        return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
+    task_ids = sorted({item.ref.task_id for item in items})
+    credential_ids = sorted({item.starter.credential_id for item in items})
+    queries = [queue_limits.of_tasks_query(tx, task_ids)]
+    queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
+    claim_index_reads = claim_queries[1:]  # Limits are read for the starts anyway.
+    # `by_queue` sets the transaction's clock from the rows of the limits.
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_index_reads])
+    limit_rows, *principal_rows = tasks.also_read[: len(queries)]
+    limits = queue_limits.by_queue(tx, limit_rows)
+    consumers = {
+        credential_id: authorized_consumer(tx, rows)
+        for credential_id, rows in zip(credential_ids, principal_rows, strict=True)
+    }
+    queues: dict[str, _StartLimits] = {}
+    applications: dict[str, _StartLimits] = {}
+    for of_queue in limits.values():
+        queues[of_queue.queue_id] = _start_limits(tx, of_queue.queue, paused=of_queue.paused)
+        applications[of_queue.application_id] = _start_limits(tx, of_queue.application)
+    starting = [tasks.rows[task_id] for task_id in task_ids if task_id in tasks.rows]
+    return StartBatch(
+        tasks,
+        Grants(limits, consumers),
+        claim_rows=tasks.also_read[len(queries) :],
+        queues=queues,
+        applications=applications,
+        keys=_key_limits(tx, [row for row in starting if limits[row.queue_id].has_key_limits]),
+    )
+
+
+def _lock_without_starts(
+    tx: Tx, task_ids: Collection[str], claim_queries: Sequence[Query], *, wait: bool
+) -> StartBatch:
+    tasks = LockedTasks(tx, task_ids, wait=wait, with_clock=claim_queries)
+    limit_rows, *claim_rows = tasks.also_read  # Without `claim_queries`, the only result is the clock.
+    limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
+    return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
+
+
+def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
+    keys_by_queue: dict[str, set[str]] = defaultdict(set)
+    for row in rows:
+        if row.fairness_key is not None:
+            keys_by_queue[row.queue_id].add(row.fairness_key)
+    limits = {}
+    for queue_id, keys in keys_by_queue.items():
+        for key, gate in key_gates.read(tx, queue_id, keys).items():
+            is_paused = gate.paused or gate.held_until > tx.now_us
+            limits[queue_id, key] = _start_limits(tx, gate, paused=is_paused)
+    return limits
+
+
+def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
+    starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
+    return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
+
+
+def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
+    try:
+        principal = principal_of(tx, rows)
+    except Unauthenticated:
+        return None
+    return principal if principal.may(Action.WORKERS_CONSUME) else None
+
+
+def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
+    """Starts the attempts that may start. A session's results travel in one frame, so a task whose recorded steps no
+    longer fit is answered LIMITED.
+    """
+    tx = ledger.tx
+    with_steps = _tasks_with_steps(batch.tasks, items)
+    too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
+    results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in too_large) for item in items]
+
+    ids_with_fitting_steps = with_steps.keys() - too_large
+    if not ids_with_fitting_steps:
+        return results
+    steps_by_task = steps.for_workers(tx, ids_with_fitting_steps)
+    return [
+        replace(result, steps=steps_by_task.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
+        for item, result in zip(items, results, strict=True)
+    ]
+
+
+def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
+    """Starts a finish's successor, or returns None if that could delay or fail the finishes."""
+    if _needs_separate_start(batch, item):
+        return None
+    return _start_one(ledger, batch, item, steps_fit=True)
+
+
+def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
+    row = batch.tasks.rows.get(item.ref.task_id)
+    if row is None:
+        return item.ref.task_id in batch.tasks.busy
+    return bool(row.steps) or any(limits.budget is not None for limits in batch.limits_of(row))
+
+
+def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:
+    sessions: dict[str, str] = {}
+    for item in items:
+        row = tasks.rows.get(item.ref.task_id)
+        if row is not None and row.steps and item.starter.supports_steps:
+            sessions[row.task_id] = item.starter.session_id
+    return sessions
+
+
+def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
+    ref = item.ref
+    row = batch.tasks.rows.get(ref.task_id)
+    if row is None or row.namespace_id != ref.namespace_id or row.fencing_token != ref.fencing_token:
+        is_locked = ref.task_id in batch.tasks.busy
+        return Result(ref.attempt_id, Answer.LOCKED if is_locked else Answer.LEASE_LOST)
+    if row.attempt_id != ref.attempt_id:
+        # The token matches but the reservation is gone: it ended before the task started.
+        ended = {TaskState.CANCELED: Answer.CANCELED, TaskState.EXPIRED: Answer.EXPIRED}
+        return Result(ref.attempt_id, ended.get(row.state, Answer.LEASE_LOST))
+    if row.state is TaskState.RUNNING:  # a repeated start
+        if not steps_fit:
+            return Result(ref.attempt_id, Answer.LIMITED)
+        answer = Answer.STARTED if row.granted_until > ledger.tx.now_us else Answer.LEASE_LOST
+        return Result(ref.attempt_id, answer, lease_until=row.granted_until)
+    answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
+    if answer is Answer.STARTED:
+        if inquiry_rows.is_needed_before_start(row, item.starter):
+            restored.make_unknown(ledger, row)
+            return Result(ref.attempt_id, Answer.LEASE_LOST)
+        _spend_start_of_fairness_key(ledger, batch, row)
+        lease_until = move_to_running(ledger, row, item.starter)
+        return Result(ref.attempt_id, answer, lease_until=lease_until)
+    if answer is Answer.EXPIRED:
+        ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
+    else:
+        ledger.move(row, TaskState.READY)
+    return Result(ref.attempt_id, answer)
+
+
+def _spend_start_of_fairness_key(ledger: Ledger, batch: StartBatch, row: TaskRow) -> None:
+    key_limits = batch.limits_of_key(row)
+    if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
+        ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
+
+
+def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
+    """Counts a start against the budgets and returns STARTED, or returns why the task cannot start."""
+    tx = ledger.tx
+    if not row.has_lease(tx.now_us):
+        return Answer.LEASE_LOST
+    consumer = batch.grants.consumers[starter.credential_id]
+    if consumer is None or consumer.namespace_id != row.namespace_id or not consumer.in_scope(row.queue_id):
+        return Answer.LEASE_LOST
+    if row.is_past_deadline(tx.now_us):
+        return Answer.EXPIRED
+    if batch.queues[row.queue_id].paused:
+        return Answer.QUEUE_PAUSED
+    queue = batch.grants.queues[row.queue_id]
+    if row.handler_ref in queue.paused_handlers:
+        return Answer.LIMITED
+    if queue.held_until or ledger.holds.covers(row.queue_id, row.fairness_key):
+        return Answer.LIMITED
+    all_limits = batch.limits_of(row)
+    for limits in all_limits:
+        if limits.over_limit > 0:
+            limits.over_limit -= 1  # The refused task gives up its reservation.
+            return Answer.LIMITED
+    is_paused_or_out_of_starts = any(limits.paused or limits.spent == limits.budget for limits in all_limits)
+    if is_paused_or_out_of_starts or not steps_fit:
+        return Answer.LIMITED
+    for limits in all_limits:
+        limits.spent += 1
+    return Answer.STARTED
+
+
+def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
+    """Moves a locked task to RUNNING, and returns the end of its lease."""
+    now_us, number = ledger.tx.now_us, row.attempts + 1
+    row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
+    lease_until = lease_end(row, now_us)
+    ledger.move(
+        row,
+        TaskState.RUNNING,
+        event=EventType.STARTED,
+        data={"attempt": number, "worker_name": starter.worker_name},
+        changes={**(changes or {}), "attempts": number, "started_at": now_us, "lease_until": lease_until},
+    )
+    ledger.begin_attempt(row, starter)
+    waited_us = max(0, now_us - row.available_at)
+
+    def record_metrics() -> None:
+        telemetry.STARTED.inc()
+        recorder.waited((row.queue_id, row.handler_ref), waited_us / US_PER_SECOND)
+        tallies.count(EventType.STARTED, row.queue_id, row.handler_ref, waited_us=waited_us)
+
+    ledger.tx.after_commit(record_metrics)
+    return row.granted_until
+
+
+def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
+    """Flushes the ledger, and spends the budgets. Raises BudgetConflict or KeyLimit after a lost race."""
+    tx = ledger.tx
+    queues_to_spend_from = {
+        queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent
+    }
+    if queues_to_spend_from and ledger.changed_queues:
+        # Queues must be locked before applications, but the last flush locks applications before `_spend` updates
+        # queues.
+        ledger.flush(is_last=False)
+        queue_ids = sorted(queues_to_spend_from | ledger.changed_queues)
+        queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
+        tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", queue_ids)
+    ledger.flush()
+    _spend(tx, "orbit_queue", "queue_id", batch.queues)
+    _spend(tx, "orbit_application", "application_id", batch.applications)
+
+
+def _spend(tx: Tx, table: str, key: str, limits_by_id: Mapping[str, _StartLimits]) -> None:
+    for owner_id, limits in sorted(limits_by_id.items()):
+        if limits.budget is not None and limits.spent:
+            statement = spend_statement(table, key, owner_id, amount=limits.spent, now_us=tx.now_us)
+            if tx.execute(*statement) != 1:
+                raise BudgetConflict

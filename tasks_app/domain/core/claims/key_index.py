@@ -1,0 +1,268 @@
+"""Reads the fairness keys whose turn is next in a queue, without locks.
+
+The stored rows lack this transaction's changes and those that this server has deferred, so both are applied to them.
+"""
+
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.claims import ready_index
+from tasks_app.domain.core.claims.capacity import Capacity
+from tasks_app.domain.core.claims.ready_index import Seek
+from tasks_app.domain.core.claims.shared_reads import Read
+from tasks_app.domain.core.claims.values import Candidate
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.fairness import backlogs, deferred
+from tasks_app.domain.fairness.changes import Group, KeyChange
+from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits.key_gates import Defaults, KeyGate, KeyRow
+from tasks_app.rules import key_choice
+from tasks_app.rules.key_choice import Contender, Key, Position, RoundRobin
+from tasks_app.states import Lane
+
+_DUE_KEYS_MAX = 64
+_CHECK_ROWS_SECONDS = 2.0
+
+_checks_rows_until: dict[str, float] = {}  # by queue, in monotonic seconds; a wrong entry costs only time
+
+
+class Backlog(NamedTuple):
+    """A row of `orbit_key_backlog`, with its key's gate as it is after this transaction's changes."""
+
+    backlog_ref: int | None  # None if this transaction has yet to write the row
+    key: str
+    group: Group
+    turn: int  # the key's next place in the round robin, on the scale of the queue's clock
+    turn_at: int  # when it got that turn; this breaks ties
+    opens_at: int  # `backlogs.OPEN`, or until when the key is closed
+    gate: KeyGate
+
+
+class FirstKeys(NamedTuple):
+    clock: int  # how far the round robin has come; a counter, not a time
+    next_opens_at: int | None  # of the closed key that opens first; None if no key is closed
+    backlogs: list[Backlog]
+    keyless: Contender  # The tasks without a key compete as one key, None.
+    keyless_tasks: list[Candidate]
+
+
+class _BacklogRow(NamedTuple):
+    backlog_ref: int
+    key: str
+    group: Group
+    share: int
+    turn: int
+    turn_at: int
+    opens_at: int
+    key_columns: Sequence[Any]
+
+
+def read_first_keys(
+    ledger: Ledger,
+    queue_id: str,
+    seeks: Sequence[Seek],
+    capacity: Capacity,
+    tried: Collection[str],
+    skipped: Collection[tuple[str, Group]],
+    extra_rows: int,
+) -> Read[FirstKeys]:
+    """Returns the keys that could get one of the claim's slots. Each seek reads `extra_rows` more backlogs."""
+    tx = ledger.tx
+    changes = ledger.keys.for_queue(queue_id)
+    unwritten = deferred.unwritten.of(queue_id)
+    outdated = set(unwritten.keys)
+    # The row of a key that was just served still has its old rank, and can push a deserving key beyond the limit.
+    just_served_keys = {key for key, change in changes.items() if change.claimed} | {
+        turn.key for turn in unwritten.turns
+    }
+    extra_rows += len(skipped) + len(just_served_keys)
+    skips_empty = _expects_empty_rows(queue_id, has_found_some=bool(skipped))
+    queries = [
+        _queue_query(tx, queue_id),
+        _backlogs_query(tx, queue_id, seeks, capacity, {*changes, *outdated}, extra_rows, skips_empty=skips_empty),
+        ready_index.rows_query(tx, seeks, capacity.remaining, capacity.urgent_left, tried=len(tried), keyless=True),
+    ]
+    if outdated:
+        queries.append(key_gates.counts_query(tx, queue_id, outdated))
+    (queue_row,), backlog_rows, keyless_rows, *counts = yield queries
+    clock, keyless_turn, next_opens_at, keyless_running, *default_columns = queue_row
+    rows = [_backlog_row(row) for row in backlog_rows]
+    counted_slots = dict.fromkeys(outdated, 0)
+    for _, key, count in chain(*counts):
+        counted_slots[key] += count
+    stored = yield from _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, counted_slots)
+    backlog_of = {(backlog.key, backlog.group): backlog for backlog in stored}
+    for backlog in _unwritten_backlogs(tx, queue_id, changes, backlog_of, clock):
+        backlog_of[backlog.key, backlog.group] = backlog
+
+    round_robin = _round_robin_of(backlog_of.values(), clock, keyless_turn)
+    round_robin.replay(unwritten.turns, tx.now_us)
+    ledger.keys.note_read(queue_id, round_robin)
+    positions = round_robin.positions
+    for key_and_group, backlog in backlog_of.items():
+        if backlog.key in outdated:
+            position = positions[backlog.key]
+            backlog_of[key_and_group] = backlog._replace(turn=position.turn, turn_at=position.turn_at)
+    _reopen_due_keys(ledger, queue_id, backlog_of.values(), capacity)
+
+    lanes_and_handlers = {(seek.lane, seek.handler_ref) for seek in seeks}
+    unskipped = [backlog for key_and_group, backlog in backlog_of.items() if key_and_group not in skipped]
+    keyless_running += ledger.keyless_running_change(queue_id)
+    return FirstKeys(
+        clock=round_robin.clock,
+        next_opens_at=next_opens_at,
+        backlogs=[
+            backlog for backlog in unskipped if (backlog.group.lane, backlog.group.handler_ref) in lanes_and_handlers
+        ],
+        keyless=Contender(None, weight=1, running=keyless_running, turn=positions[None].turn, turn_at=0),
+        keyless_tasks=[task for task in ready_index.candidates_of(keyless_rows) if task.task_id not in tried],
+    )
+
+
+def _round_robin_of(found: Iterable[Backlog], clock: int, keyless_turn: int) -> RoundRobin:
+    positions: dict[Key, Position] = {None: Position(keyless_turn, turn_at=0, weight=1)}
+    for backlog in found:
+        positions[backlog.key] = Position(backlog.turn, backlog.turn_at, backlog.gate.weight)
+    return RoundRobin(clock, positions)
+
+
+def _reopen_due_keys(ledger: Ledger, queue_id: str, found: Iterable[Backlog], capacity: Capacity) -> None:
+    """Makes the ledger reopen the keys that are stored as closed until a time that has passed."""
+    now_us = ledger.tx.now_us
+    due = {backlog.key for backlog in found if backlogs.OPEN < backlog.opens_at <= now_us}
+    for key in due:
+        ledger.keys.of(queue_id, key)  # This marks the key as changed, so the flush recomputes its rows.
+    capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
+
+
+def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
+    """Whether a read should check that each row has a task, which is slower, but faster than reading twice.
+
+    Servers that defer their changes leave the rows of emptied keys behind for a while.
+    """
+    if not deferred.applies_to(queue_id):
+        return False
+    now = time.monotonic()
+    if has_found_some:
+        _checks_rows_until[queue_id] = now + _CHECK_ROWS_SECONDS
+    elif now >= _checks_rows_until.get(queue_id, now):
+        _checks_rows_until.pop(queue_id, None)
+        return False
+    return True
+
+
+def _queue_query(tx: Tx, queue_id: str) -> Query:
+    keyless_in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
+        f"(SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
+        " WHERE queue_id = %s AND state = %s AND fairness_key IS NULL)"
+    )
+    sql = (
+        "SELECT q.key_clock, q.keyless_turn,"
+        f" (SELECT opens_at FROM orbit_key_backlog{tx.dialect.force_index('key_backlog_in_order')}"
+        " WHERE queue_id = %s AND opens_at > %s ORDER BY opens_at LIMIT 1),"
+        f" {keyless_in_state} + {keyless_in_state},"
+        f" {key_gates.DEFAULT_COLUMNS} FROM orbit_queue q WHERE q.queue_id = %s"
+    )
+    return sql, [queue_id, tx.now_us, queue_id, "RESERVED", queue_id, "RUNNING", queue_id]
+
+
+def _backlogs_query(
+    tx: Tx,
+    queue_id: str,
+    seeks: Sequence[Seek],
+    capacity: Capacity,
+    changed: Collection[str],
+    extra_rows: int,
+    *,
+    skips_empty: bool,
+) -> Query:
+    """Selects the keys that are due to be reopened, the first open keys of each seek, and the `changed` keys."""
+    select = (
+        "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
+        f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"
+        " ON k.queue_id = b.queue_id AND k.fairness_key = b.fairness_key WHERE b.queue_id = %s"
+    )
+    if skips_empty:
+        select += f" AND ({backlogs.has_tasks_sql(tx)}) IS NOT NULL"
+    in_order = select.format(tx.dialect.force_index("key_backlog_in_order"))
+    arms = [f"{in_order} AND opens_at BETWEEN %s AND %s ORDER BY opens_at LIMIT %s"]
+    params: list[Any] = [queue_id, backlogs.OPEN + 1, tx.now_us, _DUE_KEYS_MAX]
+    for _, lane, handler_ref in seeks:
+        for urgency, wanted in ready_index.urgency_limits(capacity.remaining, capacity.urgent_left):
+            arms.append(
+                f"{in_order} AND opens_at = %s AND lane = %s AND handler_ref = %s{urgency}"
+                " ORDER BY tier, share, turn, turn_at LIMIT %s"
+            )
+            # A key that is served in one tier ranks lower in the next, so each task can make one more row necessary.
+            rows = 2 * capacity.remaining if capacity.has_tiers else wanted
+            params += [queue_id, backlogs.OPEN, lane, handler_ref, rows + extra_rows]
+    if changed:
+        by_key = select.format(backlogs.by_key_index(tx))
+        arms.append(f"{by_key} AND b.fairness_key IN ({dialect.placeholders(changed)})")
+        params += [queue_id, *changed]
+    return tx.dialect.union_all(arms), params
+
+
+def _backlog_row(row: Sequence[Any]) -> _BacklogRow:
+    backlog_ref, key, lane, handler_ref, tier, share, turn, turn_at, opens_at, *key_columns = row
+    return _BacklogRow(backlog_ref, key, Group(lane, handler_ref, tier), share, turn, turn_at, opens_at, key_columns)
+
+
+def _backlogs_from(
+    tx: Tx,
+    queue_id: str,
+    rows: Sequence[_BacklogRow],
+    defaults: Defaults,
+    changes: Mapping[str, KeyChange],
+    slots: Mapping[str, int],
+) -> Read[list[Backlog]]:
+    """Returns the rows with their gates. `slots` counts the tasks of the keys whose stored shares are out of date."""
+    gates: dict[str, KeyGate] = {}
+    limited: dict[str, KeyGate] = {}
+    for row in rows:
+        if row.key not in gates:
+            gate = key_gates.idle_gate(defaults, KeyRow._make(row.key_columns))
+            running = slots.get(row.key, key_choice.running_of(row.share, gate.weight))
+            gates[row.key] = gate.after(running=running, reserved=0)
+            if gate.has_limits:
+                limited[row.key] = gate
+    # The stored share is enough to rank a key. A limit needs a count: with a stale share, claims would keep failing.
+    if limited:
+        (counts,) = yield [key_gates.counts_query(tx, queue_id, limited)]
+        gates |= key_gates.with_counts(limited, counts)
+    gates = {key: _after_change(gate, changes.get(key)) for key, gate in gates.items()}
+    return [
+        Backlog(row.backlog_ref, row.key, row.group, row.turn, row.turn_at, row.opens_at, gates[row.key])
+        for row in rows
+    ]
+
+
+def _unwritten_backlogs(
+    tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
+) -> list[Backlog]:
+    """Returns the backlogs that this transaction has created but not stored, as when a finish frees a resource key."""
+    keyed_groups = [
+        (key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED
+    ]
+    missing = [key_and_group for key_and_group in keyed_groups if key_and_group not in found]
+    if not missing:
+        return []
+    model_by_key = {backlog.key: backlog for backlog in found.values()}
+    unread_keys = {key for key, _ in missing} - model_by_key.keys()
+    for key, gate in key_gates.read(tx, queue_id, unread_keys).items():
+        turn = key_choice.next_turn(clock, gate.weight)
+        change = changes[key]
+        model_by_key[key] = Backlog(
+            None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change)
+        )
+    # All backlogs of a key have the same turn and gate.
+    return [model_by_key[key]._replace(backlog_ref=None, group=group) for key, group in missing]
+
+
+def _after_change(gate: KeyGate, change: KeyChange | None) -> KeyGate:
+    return gate if change is None else gate.after(running=change.unwritten_slots, reserved=change.claimed)

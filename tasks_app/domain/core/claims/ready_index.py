@@ -1,0 +1,144 @@
+"""Reads the first READY tasks from the claim index, without locks."""
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from itertools import product
+from typing import Any, NamedTuple
+
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.claims import index_bookmarks
+from tasks_app.domain.core.claims.values import Candidate, ClaimRequest
+from tasks_app.states import Lane
+
+DIRECT_SEEKS_MAX = 4
+_ORDER = "tier, dispatch_at, available_at, task_id"
+
+
+class Seek(NamedTuple):
+    queue_id: str
+    lane: int
+    handler_ref: int
+
+
+def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
+    """Returns the seeks to read, or None if there are so many that `seeks_query` should first find those with tasks."""
+    queue_ids, lanes, refs = request.queue_ids, _lanes(request), request.claimant.handler_refs
+    seeks = map(Seek._make, product(queue_ids, lanes, refs))
+    bookmarks = index_bookmarks.current()
+    if bookmarks is not None:
+        bookmarks.place_announced(tx, queue_ids)
+        return [seek for seek in seeks if bookmarks.of(*seek)]
+    seek_count = len(queue_ids) * len(lanes) * len(refs)
+    return list(seeks) if seek_count <= DIRECT_SEEKS_MAX else None
+
+
+def _lanes(request: ClaimRequest) -> list[int]:
+    return [Lane.OPEN.value, Lane.KEYED.value] if request.claimant.resource_keys else [Lane.OPEN.value]
+
+
+def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
+    """Selects the seeks that have rows, in unpaused queues. They may include handlers that the session lacks."""
+    if tx.dialect.has_correlated_ranges:  # All engines except MySQL.
+        return _seeks_by_jumping(tx, request)
+    return _seeks_by_probing(tx, request)
+
+
+def _seeks_by_jumping(tx: Tx, request: ClaimRequest) -> Query:
+    """Jumps from one handler with work to the next, beginning with a made-up `ref` below the lowest."""
+    lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
+    ready = _ready_tasks_sql(tx)
+    lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in _lanes(request))
+    sql = (
+        f"SELECT * FROM (WITH RECURSIVE s AS (SELECT queue_id, lane, CAST({lowest - 1} AS bigint) AS ref"
+        f" FROM orbit_queue, ({lanes}) lanes WHERE queue_id IN ({placeholders(request.queue_ids)}) AND NOT paused"
+        f" UNION ALL SELECT queue_id, lane, (SELECT handler_ref {ready} AND queue_id = s.queue_id AND lane = s.lane"
+        f" AND handler_ref BETWEEN s.ref + 1 AND {highest} ORDER BY handler_ref LIMIT 1)"
+        f" FROM s WHERE ref < {highest}) SELECT * FROM s) seeks WHERE ref >= {lowest}"
+    )
+    return sql, list(request.queue_ids)
+
+
+def _seeks_by_probing(tx: Tx, request: ClaimRequest) -> Query:
+    """Tests each handler between the lowest and the highest with work. With old statistics, a GROUP BY would scan."""
+    lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
+    ready = _ready_tasks_sql(tx)
+    selects: list[str] = []
+    params: list[str] = []
+    for queue_id, lane in product(request.queue_ids, _lanes(request)):
+        in_lane = f"{ready} AND queue_id = %s AND lane = {lane}"
+        own = f"{in_lane} AND handler_ref BETWEEN {lowest} AND {highest}"
+        selects.append(
+            f"SELECT q.queue_id, {lane}, h.handler_ref FROM orbit_queue q, orbit_handler h"
+            " WHERE q.queue_id = %s AND NOT q.paused AND h.namespace_id = q.namespace_id"
+            f" AND h.handler_ref BETWEEN (SELECT MIN(handler_ref) {own}) AND (SELECT MAX(handler_ref) {own})"
+            f" AND (SELECT 1 {in_lane} AND handler_ref = h.handler_ref LIMIT 1) = 1"
+        )
+        params += [queue_id] * 4
+    return tx.dialect.union_all(selects), params
+
+
+def _ready_tasks_sql(tx: Tx) -> str:
+    return f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE state = 'READY'"
+
+
+def rows_query(
+    tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int, *, keyless: bool = False
+) -> Query:
+    """Selects at least the first `wanted + tried` rows of each queue. `tried` includes the spares."""
+    index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
+    key_order = tx.dialect.null_order("fairness_key") if keyless else ""
+    key_condition = " AND fairness_key IS NULL" if keyless else ""
+    select = (
+        f"SELECT {_ORDER}, queue_id, handler_ref FROM orbit_task{index}"
+        f" WHERE state = 'READY'{key_condition}"
+        " AND queue_id = {queue_id} AND lane = {lane} AND handler_ref = {handler_ref}"
+    )
+    names: tuple[str, ...] = Seek._fields
+    bookmarks = index_bookmarks.current()
+    if bookmarks is not None:  # `front` is the bookmark.
+        select += " AND tier = {tier} AND dispatch_at >= {front}"
+        names += ("tier", "front")
+    starts_by_queue = _starts_by_queue(seeks, bookmarks)
+
+    selects: list[str] = []
+    params: list[Any] = []
+    for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
+        first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
+        sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
+        # Merging in the database saves sending each seek's extra rows. On SQLite, claims never compete and read no
+        # spares.
+        is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
+        if is_merged:
+            sql = f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}"
+        selects.append(sql)
+        params += values
+    if not selects:
+        return "SELECT 1 WHERE FALSE", params
+    if len(selects) == 1:
+        return selects[0], params
+    return tx.dialect.union_all(selects), params
+
+
+def _starts_by_queue(
+    seeks: Sequence[Seek], bookmarks: index_bookmarks.IndexBookmarks | None
+) -> list[list[tuple[Any, ...]]]:
+    starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+    for seek in seeks:
+        if bookmarks is None:
+            starts[seek.queue_id].append(seek)
+        else:
+            starts[seek.queue_id] += [(*seek, tier, dispatch_at) for tier, dispatch_at in bookmarks.of(*seek).items()]
+    return [of_queue for of_queue in starts.values() if of_queue]
+
+
+def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[int] = ()) -> list[Candidate]:
+    return sorted(Candidate._make(columns) for *columns, handler_ref in rows if handler_ref not in paused_handlers)
+
+
+def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
+    """Returns the reads of one seek. With few urgent slots left, urgent work must not hide normal work."""
+    reads = [("", wanted)]
+    if urgent_left < wanted:
+        reads = [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
+    return [(urgency, limit) for urgency, limit in reads if limit > 0]

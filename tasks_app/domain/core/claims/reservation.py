@@ -1,0 +1,215 @@
+"""Locks the tasks that a claim has chosen, checks what the index cannot show, and assigns them to the session."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.attempts.starting import Grants, authorized_consumer, move_to_running
+from tasks_app.domain.core.claims.capacity import Capacity
+from tasks_app.domain.core.claims.crash_isolation import CrashIsolation, can_survive_loss
+from tasks_app.domain.core.claims.lookahead import Line
+from tasks_app.domain.core.claims.values import ClaimRequest, Offer
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import late_attempts
+from tasks_app.domain.core.records.rows import TASK_COLUMNS, TaskRow, from_columns
+from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.merging import earlier_runs
+from tasks_app.domain.tenants.credentials import Principal, principal_query
+from tasks_app.instants import US_PER_MS
+from tasks_app.rules.attempt_items import UNDECLARED, Starter
+from tasks_app.states import EventType, Lane, RetryMode, TaskState
+
+
+class LockedCandidates(NamedTuple):
+    unassigned: list[Offer]  # in the order in which the tasks were chosen
+    consumer: Principal | None  # the starter's, if it may consume tasks
+    passed: list[str]
+
+
+def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
+    """Locks the first tasks of each line that are still claimable, skipping those that others have locked."""
+    # The first column is the database's time. SQLite has no expression for it, and gets a 0.
+    columns = (
+        f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, payload, payload_version,"
+        " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
+        " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
+    )
+    claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
+    wanted = [([candidate.task_id for candidate in line.candidates], line.wanted) for line in lines]
+    locks = [tx.dialect.lock_first(columns, "orbit_task", "task_id", line, claimable, count) for line, count in wanted]
+    results, consumer = _send_with_credential(tx, locks, request.starter, grants)
+
+    locked = LockedCandidates(unassigned=[], consumer=consumer, passed=[])
+    for (task_ids, count), rows in zip(wanted, results, strict=True):
+        # An attempt may have ended or a deadline passed since the limits were read.
+        tx.set_now(max((now_us for now_us, *_ in rows), default=0), again=True)
+        offers = {offer.task.task_id: offer for offer in map(_offer_from, rows)}
+        for task_id in task_ids:
+            if task_id in offers:
+                locked.unassigned.append(offers.pop(task_id))
+            # A statement stops once it has `count` rows. So it has tried this task, and failed to lock it, if it
+            # locked a later task or found too few.
+            elif offers or len(rows) < count:
+                locked.passed.append(task_id)
+    return locked
+
+
+def _send_with_credential(
+    tx: Tx, queries: Sequence[tuple[str, Sequence[Any]]], starter: Starter | None, grants: Grants
+) -> tuple[Sequence[Sequence[tuple[Any, ...]]], Principal | None]:
+    credential_id = "" if starter is None else starter.credential_id
+    must_read_credential = bool(credential_id) and credential_id not in grants.consumers
+    if not must_read_credential:
+        return tx.queries(*queries), grants.consumers.get(credential_id)
+    *results, principal_rows = tx.queries(*queries, principal_query(tx, credential_id))
+    return results, authorized_consumer(tx, principal_rows)
+
+
+def _offer_from(row: Sequence[Any]) -> Offer:
+    _, *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    task = from_columns(task_columns)
+    return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id)
+
+
+class ResourcePermits:
+    """The free permits of the resource keys that one claim has locked."""
+
+    def __init__(self, tx: Tx, *, wait: bool) -> None:
+        self._tx = tx
+        self._wait = wait
+        self._free: dict[int, int | None] = {}  # by resource key; None if another transaction has locked the key
+
+    @property
+    def has_resource_keys(self) -> bool:
+        return bool(self._free)
+
+    @property
+    def skipped_a_resource_key(self) -> bool:
+        return None in self._free.values()
+
+    def lock(self, offers: Sequence[Offer]) -> None:
+        """Locks the tasks' resource keys, in id order.
+
+        In a later call, waiting for a key that sorts before a locked one could deadlock, so it is skipped. The
+        transaction that has it then updates the tasks that wait for it.
+        """
+        refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
+        highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
+        for ref in sorted(refs - self._free.keys()):
+            skip_locked = not self._wait or ref < highest_locked
+            self._free[ref] = resource_keys.free_permits(self._tx, ref, skip_locked=skip_locked)
+
+    def acquire(self, task: TaskRow) -> bool:
+        """Takes a permit of the task's resource key, or hides the task from claims if none is free."""
+        if task.resource_ref is None:
+            return True
+        free = self._free[task.resource_ref]
+        if free is None:
+            return False
+        if free == 0:
+            resource_keys.hide_from_claims(self._tx, task.task_id)
+            return False
+        self._free[task.resource_ref] = free - 1
+        return True
+
+
+def assign_tasks(
+    ledger: Ledger,
+    request: ClaimRequest,
+    locked: LockedCandidates,
+    capacity: Capacity,
+    permits: ResourcePermits,
+    isolation: CrashIsolation,
+) -> list[Offer]:
+    permits.lock(locked.unassigned)
+    too_early = _waiting_for_other_runs(ledger, locked.unassigned)
+    assigned: list[Offer] = []
+    for offer in locked.unassigned:
+        task = offer.task
+        if task.is_past_deadline(ledger.tx.now_us):
+            ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
+            continue
+        if task.task_id in too_early:
+            isolation.postpone(task)
+            continue
+        # This was locked as a spare. No later task may overtake it.
+        if capacity.fairness.lacks_free_slot(task):
+            capacity.fairness.needs_free_slot = True
+            break
+        if not capacity.is_open(task.queue_id):
+            continue
+        if not isolation.admit(task):
+            continue
+        if not permits.acquire(task):
+            continue
+        may_start = _may_start(task, request, locked.consumer, capacity)
+        if may_start and task.retry_mode != RetryMode.SAFE:
+            offer = replace(offer, suits_unsafe_start=True)
+            may_start = request.unsafe_starts is not None and request.unsafe_starts.admit(task)
+        _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
+        capacity.subtract(task)
+        isolation.note_assigned(task)
+        _note_keyless_turn(ledger, task, capacity)
+        assigned.append(_marked_with_limits(offer, capacity))
+    return assigned
+
+
+def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]:
+    tasks = [offer.task for offer in offers if not offer.task.is_past_deadline(ledger.tx.now_us)]
+    return late_attempts.waiting_for_earlier_run(ledger.tx, tasks) | earlier_runs.must_wait(ledger, tasks)
+
+
+def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:
+    """In a queue with fairness keys, the tasks without one take turns like one key."""
+    if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
+        ledger.keys.note_claim(task.queue_id, None)
+
+
+def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
+    if capacity.limits.is_limited(offer.task):
+        offer = replace(offer, is_limited=True)
+    return offer
+
+
+def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
+    if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
+        return False
+    if request.starter.reconciles(task.handler_ref):
+        return False  # If the offer were lost, the task would become UNKNOWN, even if it has retries.
+    if capacity.limits.has_start_rate or task.steps:
+        return False  # Only a separate `start` counts against rate limits and sends recorded steps.
+    if task.retry_mode != RetryMode.SAFE:
+        is_allowed = request.unsafe_starts is not None and _suits_unsafe_start(task, request.starter)
+        return is_allowed and _may_wait_as_running(task, capacity)
+    if request.starts_ahead:  # If the worker is lost while the task waits for a slot, the attempt counts.
+        return can_survive_loss(task) and _may_wait_as_running(task, capacity)
+    return True
+
+
+def _may_wait_as_running(task: TaskRow, capacity: Capacity) -> bool:
+    """Whether a wait for a slot would use up no timeout or deadline, and occupy no resource key or scarce permit."""
+    has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
+    return not has_time_limit and task.resource_ref is None and not capacity.limits.is_limited(task)
+
+
+def _suits_unsafe_start(task: TaskRow, starter: Starter) -> bool:
+    """Whether a crash before the task runs would only make it UNKNOWN.
+
+    An atomic task would fail instead, and a key or a sequence would make other tasks wait for an operator.
+    """
+    return not task.excludes_others and starter.declarations.get(task.handler_ref, UNDECLARED) == UNDECLARED
+
+
+def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:
+    now_us = ledger.tx.now_us
+    token = task.fencing_token + 1
+    changes = {"attempt_id": ids.new_id(now_us), "session_id": session_id, "fencing_token": token}
+    if starter is not None:
+        move_to_running(ledger, task, starter, changes)
+    else:
+        changes["lease_until"] = now_us + settings.ORBIT.reservation_ms * US_PER_MS
+        ledger.move(task, TaskState.RESERVED, changes=changes)

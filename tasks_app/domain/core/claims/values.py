@@ -1,0 +1,124 @@
+"""The input and the result of a claim."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import NamedTuple
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.rules.attempt_items import Claimant, Starter
+
+
+class EmptyReason(Enum):
+    NO_WORK = "no_work"
+    QUEUE_PAUSED = "queue_paused"
+    QUEUE_HELD = "queue_held"
+    APPLICATION_LIMIT = "application_limit"
+    QUEUE_LIMIT = "queue_limit"  # the queue has reached its `max_running`, or other claims kept using up a limit
+    START_RATE = "start_rate"
+    KEY_LIMIT = "key_limit"  # a fairness key is paused, or is at or near one of its limits
+
+
+class Candidate(NamedTuple):
+    """A claimable task as the index shows it. Candidates sort in the order in which they are claimed."""
+
+    tier: int
+    position: int  # `dispatch_at`, or with fairness keys its place in their turns
+    available_at: int
+    task_id: str
+    queue_id: str
+
+    @property
+    def is_urgent(self) -> bool:
+        return self.tier < 0
+
+
+# Chooses the tasks of a claim, given the candidates, the limit, the weights by queue, and the limit for urgent tasks.
+Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
+# Takes the candidates that a claim has room for, and returns how many it may take. The rest are left to other workers.
+Share = Callable[[Tx, Sequence[Candidate]], int]
+
+
+def in_order(
+    candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
+) -> list[Candidate]:
+    return cap_urgent(sorted(candidates), urgent_limit)[:limit]
+
+
+def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candidate]:
+    urgent = [candidate for candidate in candidates if candidate.is_urgent]
+    excess = {candidate.task_id for candidate in urgent[urgent_limit:]}
+    return [candidate for candidate in candidates if candidate.task_id not in excess]
+
+
+@dataclass(frozen=True, slots=True)
+class UnsafeStarts:
+    """Lets one claim start up to `limit` tasks that are not safe to repeat.
+
+    `tasks` also has those of a transaction that was rolled back or never answered. The caller must release what the
+    claim does not offer, because an expired lease would make it UNKNOWN.
+    """
+
+    limit: int
+    tasks: list[TaskRow] = field(default_factory=list)
+
+    def admit(self, task: TaskRow) -> bool:
+        if len(self.tasks) >= self.limit:
+            return False
+        self.tasks.append(task)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRequest:
+    """A session's request for up to `limit` tasks, of one queue (AGED) or of all its queues (STRICT).
+
+    `starter` is set if the claim may start tasks, and `starts_ahead` if they may still have to wait for a slot. The
+    first `free_slots` tasks can run at once. `slow_keys` has (queue, fairness key) pairs.
+    """
+
+    claimant: Claimant
+    queue_ids: tuple[str, ...]
+    limit: int
+    urgent_limit: int | None = None
+    allocate: Allocate = in_order
+    starter: Starter | None = None
+    starts_ahead: bool = False
+    unsafe_starts: UnsafeStarts | None = None
+    free_slots: int = 0
+    slow_keys: frozenset[tuple[str, str | None]] = frozenset()
+    is_speculative: bool = False
+    share: Share | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.claimant.handler_refs or not self.queue_ids or self.limit < 1
+
+    @property
+    def max_urgent(self) -> int:
+        return self.limit if self.urgent_limit is None else self.urgent_limit
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    task: TaskRow
+    payload: str
+    payload_version: str
+    resource_key: str | None
+    traceparent: str | None
+    parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
+    is_limited: bool = False  # it takes a scarce permit, which another worker may be waiting for
+    suits_unsafe_start: bool = False  # the claim has started it as one of its `unsafe_starts`, or would have with room
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimOutcome:
+    offers: tuple[Offer, ...]
+    reason: EmptyReason | None = None  # ignore it if there are offers
+    retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
+    may_have_more: bool = False
+    needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
+    left_to_others: bool = False
+    is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
+    has_start_rate: bool = False

@@ -1,0 +1,518 @@
+"""Changes the state of a task. No other module does.
+
+The ledger collects the changes of all tasks in a transaction, and writes them in the documented lock order:
+
+    tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> count parts -> applications
+
+The rows of fairness keys are protected by the lock on their queue's row.
+
+A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued.
+"""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from django.conf import settings
+
+from tasks_app import ids, states
+from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.ledger import watches
+from tasks_app.domain.core.ledger.statements import TaskUpdate, update_attempts, update_tasks
+from tasks_app.domain.core.records import inquiry_rows, tags
+from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.domain.fairness import backlogs, deferred, ended_attempts
+from tasks_app.domain.fairness.changes import Group, KeyChanges
+from tasks_app.domain.limits import count_parts, resource_keys
+from tasks_app.domain.limits.holds import Holds
+from tasks_app.domain.limits.quotas import counter_statements
+from tasks_app.domain.sequences import sequences
+from tasks_app.observability import tallies, telemetry
+from tasks_app.observability.task_metrics import Ended, recorder
+from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
+from tasks_app.runtime.announcements import announcer
+from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, publish
+from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
+
+_NO_LEASE: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
+
+
+class IllegalMove(Exception):
+    """A transition that the table of states does not allow. It is a bug in the caller, never a bad request."""
+
+
+class StaleGuard(Exception):
+    """A guarded update matched fewer rows than were locked. The transaction is rolled back."""
+
+
+class _Permit(NamedTuple):
+    application_id: str
+    namespace_id: str
+    queue_id: str
+    resource_ref: int | None
+
+
+class _CountedEvent(NamedTuple):
+    event: EventType
+    queue_id: str
+    handler_ref: int
+    ran_us: int | None
+
+
+class Ledger:
+    def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
+        self.tx = tx
+        self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache for finishing attempts
+        self._checks_limits = checks_limits
+        self._queues: dict[str, tuple[int, int]] = {}  # by ID: the changes to the counts (unfinished, running)
+        self._applications: dict[str, tuple[int, int]] = {}
+        self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
+        self.keys = KeyChanges()
+        self.holds = Holds()
+        self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
+        self._reset()
+
+    def _reset(self) -> None:
+        """Empties the collections that every flush writes. Most of those in `__init__` wait for the last flush."""
+        self._updates: dict[str, TaskUpdate] = {}
+        self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
+        self._statements: list[Query] = []
+        self._audit_entries: list[Sequence[Any]] = []
+        self._events: list[EventRow] = []
+        self._begun: dict[str | None, Sequence[Any]] = {}
+        self._resources = resource_keys.Changes()
+        self.sequences = sequences.Changes()
+        self._hints: list[Hint] = []
+        self._ended: list[Ended] = []
+        self._failed: list[str] = []
+        self._no_longer_unknown: list[str] = []
+        self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
+        self._tag_rows: dict[str, dict[str, Any]] = {}
+        self._counted: list[_CountedEvent] = []
+
+    def move(
+        self,
+        task: TaskRow,
+        to: TaskState,
+        *,
+        event: EventType | None = None,
+        data: dict[str, Any] | None = None,
+        changes: dict[str, Any] | None = None,
+        is_lost: bool = False,
+    ) -> None:
+        """Moves a locked task to `to`, with further column `changes`, and updates `task` to match.
+
+        Permits, counters, lease columns, lane and revision follow from the two states and the event.
+
+        A task whose atomic work may have committed cannot end unsuccessfully. It becomes UNKNOWN instead, and an
+        inquiry decides between SUCCEEDED and `to`. `is_lost` means that the running attempt ends without an outcome.
+        """
+        before = task.state
+        if to not in states.TRANSITIONS[before]:
+            raise IllegalMove(f"{before} -> {to}")
+        if before is TaskState.UNKNOWN:
+            self._no_longer_unknown.append(task.task_id)
+        elif self._open_inquiry_before_ending(task, to, is_lost=is_lost):
+            data = {**(data or {}), "ending": to.value}
+            to, event = TaskState.UNKNOWN, EventType.UNKNOWN
+
+        columns = _columns_of_move(task, to, changes)
+        if to in FINAL_STATES:
+            columns["finished_at"] = self.tx.now_us
+            self._note_end_in_sequence(task, to)
+            self._note_end_in_tags(task, to)
+            self._notify_parent(task)
+            self._note_for_failure_watches(task, to, columns)
+        if to in FINAL_STATES or to is TaskState.UNKNOWN:
+            key = (task.queue_id, task.handler_ref)
+            self._ended.append(Ended(key, task.task_id, to, task.attempts, columns.get("error_code")))
+
+        self._write(task, columns, event, data)
+        self._count(task, before, to)
+        self._note_resource_key(task, before, to)
+        self._note_fairness_key(task, before, to)
+        if to is TaskState.READY:
+            self._hint_work_added(task)
+        task.state = to
+
+    def note(
+        self,
+        task: TaskRow,
+        *,
+        event: EventType | None = None,
+        data: dict[str, Any] | None = None,
+        changes: dict[str, Any] | None = None,
+    ) -> None:
+        self._write(task, dict(changes or {}), event, data)
+
+    def add(self, task: TaskRow) -> None:
+        """Counts a task that this transaction inserts. `flush` checks the quotas and assigns its lane."""
+        self._add_to_counters(task, unfinished=1, running=0)
+        if task.fairness_key is not None:
+            self.keys.note_new_task(task.queue_id)
+        if task.state is TaskState.READY:
+            self._note_waiting_for_resource_key(task)
+            self._note_if_claimable(task)
+
+    def postpone(self, task: TaskRow, *, until: int) -> None:
+        """Hides a READY task from claims. A sweep calls `requeue_yielded` when the time is over."""
+        if task.state is not TaskState.READY:
+            raise IllegalMove(f"{task.state} cannot be postponed")
+        self.note(task, changes={"lane": Lane.YIELDED.value, "visible_at": until})
+        self._note_waiting_for_resource_key(task)
+        if task.fairness_key is not None:
+            self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
+
+    def requeue_yielded(self, task: TaskRow) -> None:
+        if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
+            raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")
+        self.note(task, changes={"lane": _ready_lane(task).value, "visible_at": None})
+        self._note_waiting_for_resource_key(task)
+        self._note_if_claimable(task)
+        self._hint_work_added(task)
+
+    def count_retry(self, task: TaskRow) -> None:
+        self._counted.append(_CountedEvent(EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
+
+    def also(self, sql: str, params: Sequence[Any]) -> None:
+        self._statements.append((sql, params))
+
+    def write_audit(self, actor: Actor, action: str, row: TaskRow, *, revision: int | None = None, **more: Any) -> None:
+        """Adds an audit entry, after `note` or `move`. `revision` is the earlier one; `more` goes to `audit.entry`."""
+        if revision is not None:
+            more |= {"revision_before": revision, "revision_after": row.revision}
+        entry = audit.entry(self.tx, actor, action, "task", row.task_id, namespace_id=row.namespace_id, **more)
+        self._audit_entries.append(entry)
+
+    def begin_attempt(self, task: TaskRow, starter: Starter) -> None:
+        attempt = (task.attempt_id, task.task_id, task.attempts, task.fencing_token)
+        worker = (starter.session_id, starter.worker_name, settings.ORBIT.node_id)
+        declared = starter.declarations.get(task.handler_ref, UNDECLARED)
+        self._begun[task.attempt_id] = (*attempt, *worker, AttemptState.RUNNING.value, self.tx.now_us, *declared)
+
+    def end_attempt(
+        self, attempt_id: str, state: AttemptState, *, report_digest: bytes | None = None, error: str | None = None
+    ) -> None:
+        self.note_attempt(
+            attempt_id, state=state.value, report_digest=report_digest, error=error, finished_at=self.tx.now_us
+        )
+
+    def note_attempt(self, attempt_id: str, **columns: Any) -> None:
+        self._attempts[tuple(columns)][attempt_id] = columns
+
+    def hint(self, hint: Hint) -> None:
+        self._hints.append(hint)
+
+    def notify_holder(self, task: TaskRow, kind: HintKind, reason: str) -> None:
+        """Adds a hint for the session that has the task, if any. Call it before the move that ends the lease."""
+        if task.session_id is not None:
+            self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
+
+    def running_change(self, queue_or_application_id: str) -> int:
+        counters = self._queues if queue_or_application_id in self._queues else self._applications
+        _unfinished, running = counters.get(queue_or_application_id, (0, 0))
+        return running
+
+    def keyless_running_change(self, queue_id: str) -> int:
+        return self._keyless_running[queue_id]
+
+    @property
+    def changed_queues(self) -> set[str]:
+        return {*self._queues, *self.keys.queues}
+
+    @property
+    def makes_tasks_claimable(self) -> bool:
+        """Whether the next flush requeues a task, or may wake the next one of a resource key or sequence."""
+        return bool(self._resources or self.sequences) or self._adds_work()
+
+    def flush(self, *, is_last: bool = True) -> None:
+        """Writes everything so far. Raises StaleGuard, RunningLimit, NoPermit, QueueFull, ApplicationFull or Restart.
+
+        The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
+        """
+        if self.sequences:
+            self._advance_sequences()
+        if self._no_longer_unknown:
+            self.also(*inquiry_rows.close_statement(self.tx, self._no_longer_unknown))
+        if self._audit_entries:
+            self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
+        update = [update_tasks(self.tx, self._updates)] if self._updates else []
+        self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
+        self.keys.note_tasks_written()
+        self._keyless_running.clear()
+        if is_last:
+            # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
+            self._hints += [_permit_freed(permit) for permit, count in self._freed.items() if count > 0]
+            self._freed.clear()
+            self._queues.clear()
+            self._applications.clear()
+            self.keys = KeyChanges()
+            self.holds = Holds()
+        self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
+        if self._events:
+            self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
+        self._reset()
+
+    def _advance_sequences(self) -> None:
+        new_heads, writes = sequences.advance(self.tx, self.sequences)
+        self._statements += writes
+        for task, available_at, is_ready in new_heads:
+            if is_ready:
+                self.move(task, TaskState.READY, changes={"available_at": available_at})
+            else:
+                self.note(task, changes={"available_at": available_at})
+
+    def _history_writes(self) -> list[Query]:
+        writes: list[Query] = []
+        if self._begun:
+            columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
+            writes.append(insert_statement("orbit_attempt", columns, list(self._begun.values())))
+        writes += [update_attempts(self.tx, rows) for rows in self._attempts.values()]
+        if self._events:
+            writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
+        writes += watches.record_statements(self.tx, self._endings, self._failed)
+        if self._tag_rows:
+            writes.append(tags.update_statement(self.tx, self._tag_rows))
+        # Combined writes may run in any order, so they stay separate if two of them concern the same attempt.
+        attempt_ids = list(self._begun)
+        for rows in self._attempts.values():
+            attempt_ids += rows.keys()
+        writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
+        return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
+
+    def _run(self, writes: list[Query], *, is_last: bool) -> None:
+        """Keys can need further round trips, because they are read under their lock after the tasks have moved."""
+        queues, applications = (self._queues, self._applications) if is_last else ({}, {})
+        if self._resources:
+            self._check_guards(self.tx.script(writes))
+            self.keys.note_opened(resource_keys.update_permits(self.tx, self._resources))
+            writes = []
+        if is_last and self.holds:
+            self.holds.write(self.tx, lock=self.changed_queues)
+        parts = count_parts.this_process.parts_in(queues)
+        counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
+        if is_last and self.keys:
+            row_counts = self._run_with_fairness_keys(writes, counters, parts)
+        else:
+            row_counts = self.tx.script([*writes, *counters])
+        if writes:
+            self._check_guards(row_counts)
+        check_counters(row_counts[len(row_counts) - len(counters) :])
+
+    def _run_with_fairness_keys(self, writes: list[Query], counters: list[Query], parts: Collection[str]) -> list[int]:
+        """Returns row counts that begin with those of `writes` and end with those of `counters`."""
+        # Changes that only reorder keys without limits are kept in memory. Both `apply` functions run the statements
+        # in `after` first, and their own after those.
+        if deferred.is_possible(self.tx, self.keys, parts):
+            return deferred.apply(self.tx, self.keys, after=[*writes, *counters])
+        # The keys' rows may be changed only under their queue's lock. If the counter updates take that lock anyway, a
+        # transaction that only ends attempts can send them first. That usually saves the second round trip.
+        if self.keys.only_free_slots and self._counters_lock_queues_of_keys(parts):
+            return ended_attempts.apply(self.tx, self.keys, after=[*writes, *counters])
+        row_counts, key_writes = backlogs.recompute(self.tx, self.keys, task_writes=writes, also_lock=self._queues)
+        return row_counts + self.tx.script([*key_writes, *counters])
+
+    def _counters_lock_queues_of_keys(self, parts: Collection[str]) -> bool:
+        """Updates of count parts do not lock the queue's row."""
+        return all(self.running_change(queue_id) != 0 for queue_id in self.keys.queues) and not parts
+
+    def _check_guards(self, row_counts: list[int]) -> None:
+        if self._updates and row_counts[0] != len(self._updates):
+            raise StaleGuard(f"the guarded update matched {row_counts[0]} rows, {len(self._updates)} were locked")
+
+    def _write(
+        self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
+    ) -> None:
+        if event is not None:
+            self._count_event(task, columns, event)
+            self._add_event(task, columns, event, data)
+        if columns:
+            self._add_update(task, columns)
+        for name, value in columns.items():
+            if name != "state" and hasattr(task, name):
+                setattr(task, name, value)
+        is_rescheduled = "available_at" in columns and columns.get("state", task.state) == TaskState.SCHEDULED
+        if is_rescheduled and task.available_at < self.tx.now_us + DUE_SOON_US:
+            self.hint(Hint(HintKind.DUE_SOON))
+
+    def _count_event(self, task: TaskRow, columns: Mapping[str, Any], event: EventType) -> None:
+        if event is EventType.STARTED:
+            return  # `starting.move_to_running` counts a start, with the time waited.
+        is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
+        if is_undone_start:  # No worker ran the attempt, so this is not a real retry.
+            return
+        now_us = self.tx.now_us
+        ran_us = None
+        # An attempt that ends clears `started_at`. If its lease has expired, its run time is not known.
+        if "started_at" in columns and task.started_at is not None and task.has_lease(now_us):
+            ran_us = now_us - task.started_at
+        self._counted.append(_CountedEvent(event, task.queue_id, task.handler_ref, ran_us))
+
+    def _add_event(self, task: TaskRow, columns: dict[str, Any], event: EventType, data: dict[str, Any] | None) -> None:
+        now_us = self.tx.now_us
+        if event not in states.EVENTS_WITHOUT_REVISION:
+            columns["revision"] = task.revision + 1
+            columns["updated_at"] = now_us
+        row = EventRow(
+            event_id=ids.new_id(now_us),
+            namespace_id=task.namespace_id,
+            task_id=task.task_id,
+            queue_id=task.queue_id,
+            type=event.value,
+            revision=columns.get("revision", task.revision),
+            state=columns.get("state", task.state.value),
+            created_at=now_us,
+            data=json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None,
+        )
+        self._events.append(row)
+        if row.state in FINAL_STATES or row.state == TaskState.UNKNOWN:
+            self._endings.append((row, task.handler_ref))
+        self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
+        if row.state in FINAL_STATES:
+            self._erase_if_sensitive(task)
+
+    def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
+        """Merges a task's changes. The UPDATE checks the state and token of the first, and this those of later ones."""
+        update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
+        expected_state = update.columns.get("state", update.state)
+        expected_token = update.columns.get("fencing_token", update.fencing_token)
+        if task.state != expected_state or task.fencing_token != expected_token:
+            raise StaleGuard(f"task {task.task_id} was changed through another copy of its row")
+        update.columns.update(columns)
+        if task.sequence_key is not None:
+            self.sequences.tasks[task.task_id] = task
+
+    def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        unfinished = -1 if to in FINAL_STATES else 0
+        running = (to in LEASED) - (before in LEASED)
+        if unfinished or running:
+            self._add_to_counters(task, unfinished=unfinished, running=running)
+        permit = _Permit(task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
+        if running:
+            self._freed[permit] -= running
+        elif unfinished:  # The task ended without a lease. It still frees a place among the unfinished tasks.
+            hint = _permit_freed(permit)
+            repeats_last_hint = hint in self._hints[-1:]
+            if not repeats_last_hint:
+                self._hints.append(hint)
+
+    def _add_to_counters(self, task: TaskRow, *, unfinished: int, running: int) -> None:
+        for counters, owner_id in ((self._queues, task.queue_id), (self._applications, task.application_id)):
+            unfinished_so_far, running_so_far = counters.get(owner_id, (0, 0))
+            counters[owner_id] = unfinished_so_far + unfinished, running_so_far + running
+
+    def _hint_about(self, task: TaskRow, kind: HintKind, **more: Any) -> None:
+        self.hint(Hint(kind, namespace_id=task.namespace_id, queue_id=task.queue_id, task_id=task.task_id, **more))
+
+    def _hint_work_added(self, task: TaskRow) -> None:
+        self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
+
+    def _adds_work(self) -> bool:
+        return any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+
+    def _open_inquiry_before_ending(self, task: TaskRow, to: TaskState, *, is_lost: bool) -> bool:
+        if to not in states.REPLAYABLE:
+            return False
+        kind = inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)
+        if kind is None:
+            return False
+        inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
+        return True
+
+    def _note_end_in_sequence(self, task: TaskRow, to: TaskState) -> None:
+        halts_sequence = to is TaskState.FAILED and not task.sequence_continues
+        self.sequences.note_end(task, leaves=not halts_sequence)
+
+    def _note_end_in_tags(self, task: TaskRow, to: TaskState) -> None:
+        if task.tags is not None:
+            self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
+
+    def _notify_parent(self, task: TaskRow) -> None:
+        if task.parent_task_id is not None:
+            self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
+
+    def _note_for_failure_watches(self, task: TaskRow, to: TaskState, columns: Mapping[str, Any]) -> None:
+        if to in states.REPLAYABLE and not columns.get("superseded_by"):
+            self._failed.append(task.task_id)
+
+    def _erase_if_sensitive(self, task: TaskRow) -> None:
+        if task.is_sensitive:
+            self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
+
+    def _note_resource_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        if task.resource_ref is None:
+            return
+        permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
+        starts_or_stops_waiting = TaskState.READY in (before, to)
+        group = (task.queue_id, task.handler_ref) if starts_or_stops_waiting else None
+        self._resources.note(task.resource_ref, held=permits_taken, group=group)
+        if to is TaskState.UNKNOWN:  # The task may still be running, so it gets a permit even if none is free.
+            self._resources.forced[task.resource_ref] += permits_taken
+
+    def _note_waiting_for_resource_key(self, task: TaskRow) -> None:
+        if task.resource_ref is not None:
+            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+
+    def _note_fairness_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        running = (to in LEASED) - (before in LEASED)
+        if task.fairness_key is None:
+            self._keyless_running[task.queue_id] += running
+            return
+        if running or before is TaskState.READY:
+            change = self.keys.of(task.queue_id, task.fairness_key)
+            change.slots += running
+            change.may_be_empty |= before is TaskState.READY
+        if running > 0:
+            self.keys.note_claim(task.queue_id, task.fairness_key, is_started=to is TaskState.RUNNING)
+        if to is TaskState.READY:
+            self._note_if_claimable(task)
+
+    def _note_if_claimable(self, task: TaskRow) -> None:
+        """A task with a resource key joins its fairness key's backlog only when it gets a permit."""
+        if task.fairness_key is not None and task.lane == Lane.OPEN:
+            self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
+
+
+def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | None) -> dict[str, Any]:
+    before = task.state
+    columns: dict[str, Any] = {"state": to.value, **(changes or {})}
+    if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
+        columns["superseded_by"] = None  # A debounced call was to replace it, but the task was not canceled.
+    if before in LEASED and to not in LEASED:
+        columns |= _NO_LEASE
+    if to is TaskState.READY:
+        columns.setdefault("lane", _ready_lane(task).value)
+    elif before is TaskState.READY:
+        columns |= {"lane": Lane.OPEN.value, "visible_at": None}
+    elif to is TaskState.SCHEDULED:
+        columns.setdefault("lane", Lane.BACK_OFF.value)
+    elif before is TaskState.SCHEDULED:
+        columns.setdefault("lane", Lane.OPEN.value)
+    return columns
+
+
+def _ready_lane(task: TaskRow) -> Lane:
+    """A task with a resource key begins in HELD, which claims do not read. `flush` moves it to KEYED given room."""
+    return Lane.OPEN if task.resource_ref is None else Lane.HELD
+
+
+def _announce(hints: list[Hint], ended: list[Ended], counted: list[_CountedEvent]) -> None:
+    publish(*hints)
+    for task in ended:
+        recorder.ended(task)
+    for counted_event in counted:
+        tallies.count(*counted_event)
+        if counted_event.event is EventType.RETRY_SCHEDULED:
+            telemetry.RETRIES.inc()
+
+
+def _permit_freed(permit: _Permit) -> Hint:
+    application_id, namespace_id, queue_id, resource_ref = permit
+    has_key = resource_ref is not None
+    return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)

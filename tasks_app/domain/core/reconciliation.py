@@ -1,0 +1,261 @@
+"""Applies an operator's or a worker's decision about a task whose outcome is UNKNOWN.
+
+For a task with an open step, CONTINUE says that this step completed, and RETRY that it had no effect.
+"""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.inquiry_rows import is_being_canceled
+from tasks_app.domain.core.records.rows import TaskRow, lock_own, require_revision, wrong_state
+from tasks_app.domain.sequences.sequences import BEHIND_MESSAGE, is_behind
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows import steps
+from tasks_app.errors import FailedPrecondition, RevisionConflict
+from tasks_app.models import AuditEntry, Task
+from tasks_app.rules.attempt_items import error_json
+from tasks_app.states import Action, EventType, StepState, TaskState
+
+RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
+RECONCILE = "task.reconcile"
+CORRECT_STEP = "task.correct-step"
+
+
+class Decision(Enum):
+    SUCCEEDED = "SUCCEEDED"
+    FAILED = "FAILED"
+    RETRY = "RETRY"
+    CONTINUE = "CONTINUE"
+
+
+class Source(Enum):
+    """How a decision was made without an operator."""
+
+    INQUIRY = "INQUIRY"
+    LATE_RESULT = "LATE_RESULT"
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """A decision and its reason. `result` is JSON text; `error` is (code, message, details as JSON text).
+
+    With CONTINUE, `step` names the open step that completed, and `result` is the result of that step.
+    """
+
+    decision: Decision
+    reason: str
+    result: str | None = None
+    error: tuple[str, str, str | None] | None = None
+    step: str | None = None
+    source: Source | None = None
+    # The final state that the task would have reached, had Orbit not first asked whether its work was committed. If it
+    # is set, the task gets this state, and `decision` only appears in the event and the audit log.
+    ending: TaskState | None = None
+
+
+def reconcile(
+    principal: Principal,
+    task_id: str,
+    verdict: Verdict,
+    *,
+    revision: int,
+    actor: Actor,
+    check: Callable[[], None] | None = None,
+) -> TaskRow:
+    """Resolves an UNKNOWN task.
+
+    `check` runs under the task's lock, and raises to refuse the decision.
+    """
+
+    def run(tx: Tx, *, may_be_done: bool = False) -> TaskRow:
+        row = lock_own(tx, principal, task_id)
+        if may_be_done and _was_decided(task_id, verdict, revision=revision, actor=actor):
+            return row
+        if row.state is not TaskState.UNKNOWN:
+            message = f"only an UNKNOWN task can be reconciled; this one is {row.state.value}"
+            raise wrong_state(row, "must be UNKNOWN", message)
+        require_revision(row, revision)
+        if check is not None:
+            check()
+        if verdict.decision is Decision.CONTINUE:
+            _require_open_step(principal, task_id, verdict.step)
+        decide(tx, row, verdict, actor)
+        return row
+
+    def run_unless_done(tx: Tx) -> TaskRow:
+        """Runs after a COMMIT without a reply. If that commit took effect, the audit log has the decision."""
+        return run(tx, may_be_done=True)
+
+    row = run_transaction(run, on_unknown=lambda: run_transaction(run_unless_done))
+    crash_points.point("reconcile.committed")
+    return row
+
+
+def decide(tx: Tx, row: TaskRow, verdict: Verdict, actor: Actor) -> None:
+    """Resolves a locked UNKNOWN task.
+
+    Raises FailedPrecondition, before any change, if a step's result does not fit, or if the task would run again before
+    its turn in a sequence.
+    """
+    ledger = Ledger(tx)
+    add_decision(ledger, row, verdict, actor)
+    ledger.flush()
+
+
+def add_decision(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, *, is_ordinary: bool = False) -> None:
+    """Resolves the task with the ledger's next flush.
+
+    `is_ordinary` saves two queries: the caller has found, under the task's lock, no open step and no open inquiry.
+    """
+    revision = row.revision
+    state, changes = _outcome(ledger, row, verdict, actor, is_ordinary=is_ordinary)
+    data = {"decision": verdict.decision.value}
+    if verdict.source is not None:
+        data["source"] = verdict.source.value
+    ledger.move(row, state, event=EventType.RECONCILED, data={**data, "reason": verdict.reason}, changes=changes)
+    action = f"{RECONCILE}_{verdict.decision.value.lower()}"
+    ledger.write_audit(actor, action, row, revision=revision, reason=verdict.reason, data=data)
+
+
+def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
+    """A revision has at most one decision, which another operator may have made."""
+    entries = AuditEntry.objects.filter(object_id=task_id, action__startswith=RECONCILE, revision_before=revision)
+    ours = (actor.kind, actor.name, actor.request_id, verdict.reason, verdict.decision.value)
+    return any(
+        (entry.actor_kind, entry.actor, entry.request_id, entry.reason, json.loads(entry.data or "")["decision"])
+        == ours
+        for entry in entries
+    )
+
+
+def _require_open_step(principal: Principal, task_id: str, name: str | None) -> None:
+    step = steps.open_step(task_id)
+    if step is None:
+        message = "the task has no open step; decide SUCCEEDED, FAILED or RETRY"
+        raise FailedPrecondition.about("step.name", "must be the open step", message, step=None)
+    if step.name != name:
+        message = "the task has no open step with that name"
+        if principal.may(Action.TASKS_READ):
+            message += f"; the open step is {json.dumps(step.name, ensure_ascii=False)}"
+        raise FailedPrecondition.about("step.name", "must be the open step", message, step=step.name)
+
+
+def _outcome(
+    ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, *, is_ordinary: bool
+) -> tuple[TaskState, dict[str, Any]]:
+    if verdict.ending is not None:
+        return verdict.ending, {}
+    if verdict.decision is Decision.FAILED:
+        code, message, details = verdict.error or (RECONCILED_AS_FAILED, verdict.reason, None)
+        return TaskState.FAILED, {"error": error_json(code, message, details), "error_code": code}
+    changes: dict[str, Any] = {"error": None, "error_code": None}
+    if verdict.decision is Decision.SUCCEEDED:
+        return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
+    return _outcome_of_rerun(ledger, row, verdict, actor, changes, is_ordinary=is_ordinary)
+
+
+def _outcome_of_rerun(
+    ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, changes: dict[str, Any], *, is_ordinary: bool
+) -> tuple[TaskState, dict[str, Any]]:
+    """Makes the task READY, unless a cancel, a newer debounced call or its deadline came while it was UNKNOWN.
+
+    An operator's decision overrides the deadline.
+    """
+    step_changes = {} if is_ordinary else _resolve_open_step(ledger, row, verdict, actor)
+    changes |= step_changes
+    is_automatic = verdict.source is not None
+    had_open_step = bool(step_changes)
+    if row.cancel_requested_at is not None or (not is_ordinary and is_being_canceled(row)):
+        return TaskState.CANCELED, changes
+    if row.is_debounced and Task.objects.filter(pk=row.task_id, superseded_by__isnull=False).exists():
+        return TaskState.CANCELED, changes
+    if is_automatic and row.is_past_deadline(ledger.tx.now_us):
+        return TaskState.EXPIRED, changes
+    # After a restore, a task can become UNKNOWN before its turn in a sequence, if it is canceled or expires. It must
+    # not run ahead of the earlier tasks.
+    if is_behind(row):
+        raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
+    changes["available_at"] = ledger.tx.now_us
+    if had_open_step:  # The interrupted attempt does not count against the retry policy.
+        changes["max_attempts"] = row.max_attempts + 1
+    else:
+        changes["max_attempts"] = max(row.max_attempts, row.attempts + 1)
+    if row.is_past_deadline(ledger.tx.now_us):
+        changes["deadline_at"] = None
+    return TaskState.READY, changes
+
+
+def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
+    step = steps.open_step(row.task_id)
+    if step is None:
+        return {}
+    task_steps = steps.load(ledger.tx, [row], [step.name])[row.task_id]
+    if verdict.decision is Decision.CONTINUE:
+        operator = actor.name if verdict.source is None else None
+        _set_result(task_steps, step.name, verdict.result or "null", operator)
+    else:
+        undone = task_steps.put(step.name, StepState.UNDONE, None)
+        undone.decided_by = None
+    return steps.write(ledger, [task_steps])[row.task_id]
+
+
+def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
+    """`operator` is None for a worker's result."""
+    try:
+        step = task_steps.put(name, StepState.DONE, result)
+    except steps.StepRefused as refused:
+        raise FailedPrecondition.about("step.result", refused.message, refused.message) from None
+    step.decided_by = operator
+
+
+def count_corrections(task_id: str) -> int:
+    """A correction does not change the task's revision, so forms compare this number."""
+    return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
+
+
+def correct_step(
+    principal: Principal,
+    task_id: str,
+    name: str,
+    result: str,
+    *,
+    revision: int,
+    corrections: int,
+    reason: str,
+    actor: Actor,
+) -> TaskRow:
+    """Replaces the result that an operator gave a step, so that a replay continues with the right one. Idempotent.
+
+    The task must be a dead letter, whose steps no worker reads. A result that a worker reported cannot be changed.
+    `revision` and `corrections` are what the operator saw.
+    """
+
+    def run(tx: Tx) -> TaskRow:
+        row = lock_own(tx, principal, task_id)
+        if row.state is not TaskState.FAILED or row.replayed_as is not None:
+            raise FailedPrecondition("only the steps of a dead letter can be corrected")
+        require_revision(row, revision)
+        task_steps = steps.load(tx, [row], [name])[task_id]
+        step = task_steps.steps.get(name)
+        if step is None or step.state != StepState.DONE or step.decided_by is None:
+            raise FailedPrecondition("only a step result that an operator entered can be corrected")
+        if (step.result, step.decided_by) == (result, actor.name):
+            return row
+        if count_corrections(task_id) != corrections:
+            raise RevisionConflict("another operator has corrected a step of the task")
+        _set_result(task_steps, name, result, actor.name)
+        ledger = Ledger(tx)
+        steps.write(ledger, [task_steps])
+        ledger.note(row, event=EventType.STEP_DONE, data={"attempt": row.attempts, "step": name})
+        ledger.write_audit(actor, CORRECT_STEP, row, revision=revision, reason=reason, data={"step": name})
+        ledger.flush()
+        return row
+
+    return run_idempotent_transaction(run)

@@ -1,0 +1,140 @@
+"""Recognizes a repeated submission by its idempotency key.
+
+A record's second digest, the *call digest*, keeps the call and its options apart, so that the error for a conflict can
+say which options differ.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from tasks_app.contract.call_digests import different_options
+from tasks_app.contract.derived_keys import is_derived
+from tasks_app.contract.generated_keys import is_generated_key, is_workflow_key
+from tasks_app.databases import dialect
+from tasks_app.databases.columns import RECORD_COLUMNS
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.core.records import idempotency_locks
+from tasks_app.domain.core.submission.old_placeholders import placeholder_of
+from tasks_app.domain.core.submission.values import Receipt, Submission
+from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.instants import format_rfc3339
+from tasks_app.models import AuditEntry, IdempotencyRecord, Operation
+from tasks_app.rules import submission_request
+from tasks_app.rules.priority_levels import earlier_levels
+from tasks_app.states import Action, Policy
+
+INSERT_COLUMNS: Final = (*RECORD_COLUMNS, "call_digest")
+
+
+class Record(NamedTuple):
+    key: str
+    digest: bytes
+    task_id: str
+    queue_id: str
+    created_at: int
+    call_digest: str | None
+
+
+def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt | None:
+    if bytes(record.digest) != digest:
+        return None
+    principal.require_queue(record.queue_id)
+    return Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True)
+
+
+def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: Submission) -> bytes:
+    """Returns the digest to compare with the record's: the submission's own, or that of an equivalent request.
+
+    A true repeat can have another digest than the first request, which must not count as a conflict:
+
+    - Another release of the SDK derives a different unique key from the same arguments.
+    - The request has no priority. Its digest then depends on the namespace's priority policy, which has changed.
+    - A parent has chosen another priority for its child, because that policy has changed.
+    - A workflow repeats a call, whose key alone says which call it is.
+    - The call was canceled unsent, and a relay before 2.0 has submitted a placeholder for it.
+    """
+    request = submission.request
+    digest = submission.digest
+    recorded = bytes(record.digest)
+    if is_workflow_key(submission.key):
+        return recorded
+    if digest != recorded and is_derived(request.unique_key):
+        (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
+        if is_derived(first_key):
+            request = replace(request, unique_key=first_key)
+            digest = submission_request.digest(request, principal.policy)
+    if digest != recorded and request.priority is None:
+        other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
+        if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
+            return recorded
+    if digest != recorded and request.parent_task_id is not None:
+        forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
+        if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
+            return recorded
+    if digest != recorded and submission_request.digest(placeholder_of(request), principal.policy) == recorded:
+        return recorded
+    return digest
+
+
+def _has_policy_changed(principal: Principal, since: Record) -> bool:
+    changes = AuditEntry.objects.filter(object_id=principal.namespace_id, action="namespace.set")
+    return changes.filter(created_at__gte=since.created_at, data__contains='"policy"').exists()
+
+
+def call_digest_of(submission: Submission, policy: Policy) -> str | None:
+    """Only a key that the caller chose needs a call digest."""
+    if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
+        return None
+    if is_generated_key(submission.key):
+        return None
+    return submission_request.call_digest(submission.request, policy)
+
+
+def conflict_details(principal: Principal, record: Record, submission: Submission) -> dict[str, Any]:
+    if not principal.in_scope(record.queue_id):
+        return {}
+    details: dict[str, Any] = {"task_id": record.task_id}
+    options = different_options(record.call_digest, call_digest_of(submission, principal.policy))
+    if options is not None:
+        details.update(
+            queue_id=record.queue_id, created_at=format_rfc3339(record.created_at), different_options=options
+        )
+    return details
+
+
+def find_receipt(
+    principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
+) -> Receipt | None:
+    """A repeated replay needs this, because the original from which it builds a submission may have been pruned."""
+
+    def run(tx: Tx) -> Receipt | None:
+        caller = authorize(tx, principal, action)
+        idempotency_locks.acquire(tx, caller.namespace_id, operation, key)
+        row = tx.row(*records_query(tx, caller.namespace_id, operation, [key]))
+        return None if row is None else receipt_of(caller, Record._make(row), digest)
+
+    return run_transaction(run)
+
+
+def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
+    """Take the keys' `idempotency_locks` first, so that the read waits for another request's uncommitted record."""
+    # A locking read through any other index would also wait for the locks of unrelated keys.
+    index = tx.dialect.force_unique_index("idempotency_key_unique")
+    return (
+        "SELECT idempotency_key, digest, task_id, queue_id, created_at, call_digest"
+        f" FROM orbit_idempotency_record{index}"
+        f" WHERE namespace_id = %s AND operation = %s AND idempotency_key IN ({dialect.placeholders(keys)})"
+        f"{tx.dialect.for_update()}",
+        [namespace_id, operation.value, *keys],
+    )
+
+
+def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) -> bool:
+    """Returns whether one of these keys has been committed since `records_query`, which locks no absent key."""
+    if not submissions or tx.dialect.has_single_writer:
+        return False
+    records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)
+    return records.filter(idempotency_key__in=[submission.key for submission in submissions]).exists()

@@ -1,0 +1,297 @@
+"""Builds and inserts the rows of admitted tasks.
+
+The inserts share a round trip with the ledger's counter updates, unless a task must change its state on arrival.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from tasks_app import ids
+from tasks_app.contract.tags import encode_tags
+from tasks_app.contract.task_fields import stored_options
+from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain import audit
+from tasks_app.domain.core.ledger import restored
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.origins import child_origin, new_origin
+from tasks_app.domain.core.records.references import reference_of
+from tasks_app.domain.core.records.rows import TaskRow, from_columns
+from tasks_app.domain.core.submission import duplicates
+from tasks_app.domain.core.submission.admission import Snapshot
+from tasks_app.domain.core.submission.immediate_claim import ImmediateClaim
+from tasks_app.domain.core.submission.registry import Refs, require_refs
+from tasks_app.domain.core.submission.values import NewTask
+from tasks_app.domain.queries.reads import TaskView
+from tasks_app.domain.sequences import sequence_places
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.models import Operation
+from tasks_app.observability import tallies
+from tasks_app.runtime.announcements import announcer
+from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, publish
+from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
+
+_Row = Sequence[Any]
+
+
+class _Rows(NamedTuple):
+    key: str
+    record: _Row  # the idempotency record, without its id
+    task: Mapping[str, Any]
+    event: EventRow
+    audit_entry: _Row
+
+
+def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
+    """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks."""
+    all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
+    ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
+    principal = snapshot.principal
+    refs = require_refs(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
+    added = _add_tasks(ledger, snapshot, new_tasks, refs)
+    claimed: set[str] = set()
+    if claim is None or any(map(_forbids_immediate_claim, new_tasks)):
+        ledger.flush()
+    else:
+        claimed = claim.flush(ledger, added)
+    tx.after_commit(lambda: _notify(principal, new_tasks, refs, claimed))
+    for submission, task, _ in new_tasks:
+        if submission.after_insert is not None:
+            submission.after_insert(tx, task)
+
+
+def _forbids_immediate_claim(new: NewTask) -> bool:
+    # An `after_insert` hook runs after the flush, and may still change its task. A submission that ignores quotas may
+    # turn off the ledger's checks of limits, which a claim needs.
+    return new.submission.after_insert is not None or new.submission.ignores_quotas
+
+
+def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], refs: Refs) -> list[TaskRow]:
+    tx, principal = ledger.tx, snapshot.principal
+    snapshot.debounce_groups.store(tx)
+    # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
+    # precede `_rows_of`.
+    places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
+    rows = [_rows_of(tx, snapshot, new, refs) for new in new_tasks]
+    related = _related_inserts(principal, rows, new_tasks)
+    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *related, *places])
+    added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
+    for task in added.values():
+        ledger.add(task)
+    if snapshot.debounce_groups.replaced or any(map(_may_move_on_arrival, new_tasks)):
+        tx.script(inserts)  # The ledger can move only tasks that exist.
+        _move_on_arrival(ledger, snapshot, new_tasks, added)
+    else:
+        for statement in inserts:
+            ledger.also(*statement)
+    return list(added.values())
+
+
+def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
+    stored = {"steps": Steps.NONE.value, **columns}
+    return from_columns([stored.get(field.name) for field in fields(TaskRow)])
+
+
+def _may_move_on_arrival(new: NewTask) -> bool:
+    follows_restore = bool(new.submission.restored_at or new.submission.recovered_id)
+    return new.canceled_by is not None or new.has_expired or follows_restore
+
+
+def _move_on_arrival(
+    ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], inserted: Mapping[str, TaskRow]
+) -> None:
+    """One flush counts both a replaced debounced task and its successor, so the new one fits a full queue."""
+    snapshot.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
+    for new in new_tasks:
+        cancel = new.canceled_by
+        if cancel is not None:
+            row = inserted[new.task.task_id]
+            data = {"reason": cancel.reason} if cancel.reason else None
+            ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
+            ledger.write_audit(cancel.actor, "task.cancel", row, revision=row.revision - 1, reason=cancel.reason)
+    for row in inserted.values():
+        if row.state is TaskState.READY and restored.must_not_start(row):
+            restored.make_unknown(ledger, row)
+    for new in new_tasks:
+        row = inserted[new.task.task_id]
+        if new.has_expired and row.state in NOT_STARTED:
+            ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
+
+
+def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
+    # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
+    by_key = sorted(rows, key=attrgetter("key"))
+    # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
+    records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
+    tasks = [list(row.task.values()) for row in rows]
+    return [
+        insert_statement("orbit_idempotency_record", duplicates.INSERT_COLUMNS, records),
+        insert_statement("orbit_task", tuple(rows[0].task), tasks),
+    ]
+
+
+def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Sequence[NewTask]) -> list[Query]:
+    tasks = [new.task for new in new_tasks]
+    events = [row.event for row in rows]
+    entries = [row.audit_entry for row in rows]
+    statements: list[Query] = [
+        insert_statement("orbit_event", EVENT_COLUMNS, events),
+        insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),
+    ]
+    children = [
+        (task.task_id, task.parent_task_id, submission.request.undo or None)
+        for submission, task, _ in new_tasks
+        if task.parent_task_id is not None
+    ]
+    if children:
+        statements.append(insert_statement("orbit_child", ("child_id", "parent_id", "is_undo"), children))
+    tags = [
+        (principal.namespace_id, tag, task.task_id, row.task["handler_ref"])
+        for task, row in zip(tasks, rows, strict=True)
+        for tag in task.tags
+    ]
+    if tags:
+        statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
+    erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
+    if erasures:
+        statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
+    return statements
+
+
+def _notify(principal: Principal, new_tasks: Sequence[NewTask], refs: Refs, claimed: set[str]) -> None:
+    hints = []
+    for new in new_tasks:
+        if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
+            continue
+        is_claimed = new.task.task_id in claimed
+        hint = Hint(
+            HintKind.TASK_CHANGED if is_claimed else HintKind.WORK_ADDED,
+            namespace_id=principal.namespace_id,
+            queue_id=new.task.queue_id,
+            task_id=new.task.task_id,
+            handler_ref=_handler_ref(new, refs),
+            priority=new.task.priority,
+            detail=TaskState.READY.value if is_claimed else "",
+        )
+        hints.append(hint)
+    scheduled = (task for _, task, _ in new_tasks if task.state is TaskState.SCHEDULED)
+    if any(task.available_at < task.created_at + DUE_SOON_US for task in scheduled):
+        hints.append(Hint(HintKind.DUE_SOON))
+    publish(*hints)
+    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
+    for _, task, _ in new_tasks:
+        # A replay that inherits steps overrides `handler_ref`. Statistics ignore that, and use the task's handler.
+        tallies.count(EventType.ACCEPTED, task.queue_id, refs.handlers[task.handler, task.handler_version])
+
+
+def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> _Rows:
+    principal = snapshot.principal
+    submission, task, _ = new
+    now = tx.now_us
+    namespace_id = principal.namespace_id
+    operation = submission.operation.value
+    actor, reason = submission.actor or principal.actor, submission.reason
+    call_digest = duplicates.call_digest_of(submission, principal.policy)
+    record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now, call_digest)
+    event = EventRow(
+        event_id=ids.new_id(now),
+        namespace_id=namespace_id,
+        task_id=task.task_id,
+        queue_id=task.queue_id,
+        type=EventType.ACCEPTED.value,
+        revision=1,
+        state=str(task.state),
+        created_at=now,
+        data=json.dumps({"priority": task.priority}),
+    )
+    return _Rows(
+        key=submission.key,
+        record=(namespace_id, *record),
+        task=_task_row(tx, snapshot, new, refs),
+        event=event,
+        audit_entry=audit.entry(
+            tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, reason=reason, revision_after=1
+        ),
+    )
+
+
+def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str, Any]:
+    principal = snapshot.principal
+    submission, task, _ = new
+    retry = task.retry
+    is_on_request = retry.mode == RetryMode.ON_REQUEST
+    resource_ref = _resource_ref(task, refs)
+    waits_for_key = resource_ref is not None and task.state is TaskState.READY
+    return {
+        "task_id": task.task_id,
+        "namespace_id": principal.namespace_id,
+        "application_id": principal.application_id,
+        "queue_id": task.queue_id,
+        "handler_ref": _handler_ref(new, refs),
+        "resource_ref": resource_ref,
+        "payload_version": task.payload_version,
+        "payload": task.payload,
+        "priority": task.priority,
+        "tier": _tier(principal, task),
+        "state": str(task.state),
+        "revision": 1,
+        "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
+        "attempts": 0,
+        "losses": 0,
+        "fencing_token": submission.restored_at,
+        "restored_at": submission.restored_at or None,
+        "yields": 0,
+        "yieldable": True,
+        "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
+        "retry_on_request": is_on_request or None,
+        "max_attempts": retry.max_attempts,
+        "multiplier": retry.multiplier,
+        "initial_backoff_ms": retry.initial_backoff_ms,
+        "max_backoff_ms": retry.max_backoff_ms,
+        "available_at": task.available_at,
+        "deadline_at": task.deadline_at,
+        "created_at": tx.now_us,
+        "updated_at": tx.now_us,
+        **stored_options(task),
+        "traceparent": submission.traceparent,
+        "replayed_from": submission.replayed_from,
+        "origin": _origin(tx, snapshot, new),
+        "plan_id": task.plan_id,
+        "parent_task_id": task.parent_task_id,
+        "is_debounced": True if submission.request.debounce is not None else None,
+        "follows_id": snapshot.debounce_groups.follows.get(task.task_id),
+        "sequence_continues": task.sequence_continues,
+        "tags": encode_tags(task.tags),
+        "is_sensitive": True if task.is_sensitive else None,
+        "expires_in_ms": submission.request.expires_in_ms,
+        "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
+    }
+
+
+def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
+    submission, task, _ = new
+    parent = snapshot.parents.get(task.parent_task_id or "")
+    if parent is None:
+        inherited = submission.origin
+    else:
+        inherited = child_origin(parent, submission.key, task.handler, submission.request.payload)
+    if inherited:
+        return inherited
+    return new_origin(snapshot.principal.namespace_id, submission.operation.value, submission.key, tx.now_us)
+
+
+def _tier(principal: Principal, task: TaskView) -> int:
+    return 0 if principal.policy is Policy.AGED else -task.priority
+
+
+def _handler_ref(new: NewTask, refs: Refs) -> int:
+    return new.submission.handler_ref or refs.handlers[new.task.handler, new.task.handler_version]
+
+
+def _resource_ref(task: TaskView, refs: Refs) -> int | None:
+    return None if task.resource_key is None else refs.resource_keys[task.resource_key]

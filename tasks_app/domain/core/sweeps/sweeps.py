@@ -1,0 +1,121 @@
+"""Applies time-based state changes: scheduled tasks that are due, passed deadlines and expired leases.
+
+Every server sweeps periodically. A sweep selects a batch of due tasks without locks. In one transaction, it then locks
+them with SKIP LOCKED and checks each again, so a stale read changes nothing.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.core.attempts.finishing import expire_lease
+from tasks_app.domain.core.ledger import restored
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import wake_index
+from tasks_app.domain.core.records.inquiry_rows import Declarations
+from tasks_app.domain.core.records.rows import TaskRow, lock
+from tasks_app.domain.core.sweeps.failures import run_isolating_failures
+from tasks_app.domain.core.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
+from tasks_app.domain.merging import stopping
+from tasks_app.domain.workflows import waits
+from tasks_app.runtime.hints import HintKind
+from tasks_app.runtime.overload import UNLOADED, Load
+from tasks_app.states import NOT_STARTED, EventType, TaskState
+
+_selector = BatchSelector()
+
+
+@dataclass(frozen=True, slots=True)
+class Swept:
+    """How many rows were due, and how many of them changed. If `more` is set, sweep again immediately."""
+
+    seen: int
+    changed: int
+    more: bool = field(default=False, compare=False)
+
+
+def sweep_due(load: Load = UNLOADED) -> Swept:
+    due, more = _selector.next_batch(load)
+    if due:
+        crash_points.point("sweep.read")
+    changed = run_isolating_failures(_sweep_batch, due, _selector)
+    if not more:
+        _selector.stop_skipping_busy_tasks()
+    return Swept(len(due), changed, more)
+
+
+def next_due_at() -> float:
+    return _selector.next_due_at
+
+
+def next_sweep_sql(tx: Tx) -> str:
+    """Returns a query for the time from which sweeps are needed, which is shortly before the first task is due."""
+    # The last sweep saw tasks that are due or nearly due. Even if another server sweeps them, this one must sweep to
+    # wake its own workers. The time 0 means at once.
+    if _selector.expected:
+        return "SELECT 0"
+    return f"SELECT ({wake_index.next_due_sql(tx, LOOKAHEAD_US)}) - {LOOKAHEAD_US}"
+
+
+def _sweep_batch(due: Sequence[DueTask]) -> int:
+    def run(tx: Tx) -> tuple[int, list[DueTask]]:
+        rows = lock(tx, [task.task_id for task in due], skip_locked=True)
+        busy = [task for task in due if task.task_id not in rows]
+
+        ledger = Ledger(tx)
+        declarations = Declarations(tx, rows.values())
+        first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
+        waiting = stopping.with_key_of_stopping_task(tx, first_starts)
+        due_since = waits.held_back_since(tx, rows.values())
+        changed = 0
+        for row in rows.values():
+            must_wait = row.task_id in waiting
+            if _apply_due_transition(ledger, row, declarations, due_since.get(row.task_id), must_wait=must_wait):
+                changed += 1
+        ledger.flush()
+        crash_points.point("sweep.before_commit")
+        return changed, busy
+
+    changed, busy = run_transaction(run)
+    _selector.skip_busy_tasks(busy)
+    return changed
+
+
+def _apply_due_transition(
+    ledger: Ledger, row: TaskRow, declarations: Declarations, due_since: int | None, *, must_wait: bool
+) -> bool:
+    """Applies what is due to one locked task, or returns False if nothing is due any more.
+
+    `due_since` is when a postponed or throttled task was first due. `must_wait` means that a canceled task with the
+    same unique key is still running.
+    """
+    now = ledger.tx.now_us
+    if row.state in NOT_STARTED and row.is_past_deadline(now):
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
+        ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
+    elif row.state is TaskState.SCHEDULED and row.available_at <= now:
+        _wake_scheduled(ledger, row, due_since, must_wait=must_wait)
+    elif row.yield_has_ended(now):
+        ledger.requeue_yielded(row)
+    elif row.state is TaskState.RESERVED and not row.has_lease(now):
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
+        ledger.move(row, TaskState.READY)
+    elif row.state is TaskState.RUNNING and not row.has_lease(now):
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
+        expire_lease(ledger, row, declarations)
+    else:
+        return False
+    return True
+
+
+def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must_wait: bool) -> None:
+    if restored.must_not_start(row):
+        restored.make_unknown(ledger, row)
+    elif must_wait:
+        ledger.note(row, changes={"available_at": stopping.next_check_at(ledger.tx.now_us, row.deadline_at)})
+    elif due_since is not None:
+        # The task's time in the queue counts from when it was first due, and so includes the time it was held back.
+        ledger.move(row, TaskState.READY, changes={"available_at": due_since})
+    else:
+        ledger.move(row, TaskState.READY)

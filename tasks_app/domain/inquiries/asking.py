@@ -1,0 +1,114 @@
+"""Finds the inquiries that are due, and leases them to workers.
+
+Leasing an inquiry moves its `due_at` ahead, so it is asked again if no answer arrives.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from django.db.models import Q, QuerySet
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.core.claims.values import Offer
+from tasks_app.domain.core.records.inquiry_rows import close_statement
+from tasks_app.domain.core.records.rows import TaskRow, lock
+from tasks_app.domain.tenants.credentials import reload_principal
+from tasks_app.instants import to_datetime
+from tasks_app.limits import INQUIRY_LEASE_SECONDS, INQUIRY_SECONDS_MAX
+from tasks_app.models import Attempt, Inquiry, Step, Task
+from tasks_app.rules.inquiries import Call, Respondent, Subject, backoff
+from tasks_app.states import Action, InquiryKind, TaskState
+
+# How many due inquiries `take` tries. One is not enough, because concurrent calls may have locked the first ones.
+_CANDIDATES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    call: Call
+    kind: InquiryKind
+    about: Offer
+    attempt_id: str | None
+    step: str | None  # the name of the open step, if the question is about one
+    step_call: str | None  # JSON text that the worker stored when that step began, for its reconcile function
+
+
+def take(respondent: Respondent) -> Question | None:
+    """Leases the inquiry that has been due longest, if any."""
+    answerable = Q()
+    for kind in InquiryKind:
+        handler_refs = [ref for ref in respondent.handlers if respondent.supports(ref, kind)]
+        answerable |= Q(kind=kind, handler_ref__in=handler_refs)
+
+    def run(tx: Tx) -> Question | None:
+        reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
+        due = _due(tx).filter(answerable, queue_id__in=respondent.queue_ids)
+        for task_id in due.order_by("due_at").values_list("pk", flat=True)[:_CANDIDATES]:
+            row = lock(tx, [task_id], skip_locked=True).get(task_id)
+            still_due = Inquiry.objects.filter(answerable, pk=task_id, due_at__lte=tx.now_us)
+            if row is None:
+                if not Task.objects.filter(pk=task_id).exists():
+                    still_due.delete()  # A server of a release without inquiries has pruned the task.
+                continue
+            inquiry = still_due.first()
+            if inquiry is not None and not close_if_decided(tx, inquiry):
+                _lease(inquiry, respondent, to_datetime(tx.now_us))
+                return _question(inquiry, row, Call(row.revision, tx.now_us))
+        return None
+
+    return run_transaction(run)
+
+
+def due_subjects(tx: Tx) -> frozenset[Subject]:
+    return frozenset(map(Subject._make, _due(tx).values_list("queue_id", "handler_ref", "kind").distinct()))
+
+
+def _due(tx: Tx) -> QuerySet[Inquiry]:
+    return using_index(Inquiry.objects.filter(due_at__lte=tx.now_us), "inquiry_to_ask")
+
+
+def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
+    """Closes an inquiry whose task has been resolved since it was opened, and returns whether it did.
+
+    A server of a release without inquiries leaves the inquiry open when it reconciles the task.
+    """
+    is_untouched_or_canceled = Q(updated_at__lte=inquiry.opened_at) | Q(cancel_requested_at__isnull=False)
+    unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
+    is_decided = not unchanged.exists()
+    if is_decided:
+        tx.execute(*close_statement(tx, [inquiry.pk]))
+    return is_decided
+
+
+def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
+    """A RESTORED inquiry takes its real kind and its waiting time from what this worker declares for the handler."""
+    declared = respondent.handlers[inquiry.handler_ref]
+    if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
+        inquiry.kind, inquiry.after_ms = declared.kind.value, declared.reconcile_after_ms or 0
+    inquiry.asks += 1
+    inquiry.asked_at = now
+    give_up_at = inquiry.opened_at + timedelta(milliseconds=inquiry.after_ms, seconds=INQUIRY_SECONDS_MAX)
+    if now >= give_up_at:
+        inquiry.due_at = None
+    else:
+        inquiry.due_at = now + max(timedelta(seconds=INQUIRY_LEASE_SECONDS), backoff(inquiry.asks))
+    inquiry.save()
+
+
+def _question(inquiry: Inquiry, row: TaskRow, call: Call) -> Question:
+    attempt = Attempt.objects.filter(task_id=row.task_id, number=row.attempts)
+    step_call = None
+    if inquiry.step is not None:
+        step_call = Step.objects.get(task_id=row.task_id, name=inquiry.step).reconcile_call
+    attempt_id = attempt.values_list("pk", flat=True).first()
+    return Question(call, InquiryKind(inquiry.kind), _as_offer(row), attempt_id, inquiry.step, step_call)
+
+
+def _as_offer(row: TaskRow) -> Offer:
+    task = Task.objects.select_related("resource").get(pk=row.task_id)
+    resource_key = None if task.resource is None else task.resource.resource_key
+    parent_queue_id = None
+    if row.parent_task_id is not None:
+        parent_queue_id = Task.objects.filter(pk=row.parent_task_id).values_list("queue_id", flat=True).first()
+    return Offer(row, task.payload, task.payload_version, resource_key, task.traceparent, parent_queue_id)

@@ -1,0 +1,157 @@
+"""Tracks debounced submits, so that only the last task of each debounce group runs.
+
+A group is a run of submits with the same queue, handler and debounce key, each replacing the task of the one before. It
+is over as soon as its newest task has started or ended. The tasks of the next group *follow* one that has started,
+which means that claims wait for its end (docs/internals/decisions/keys.md).
+
+A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
+second decides the race with a worker that starts the task.
+
+A call from an outbox can arrive after a later one. If that one's task is still waiting, it replaces the late call.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from tasks_app.contract.outbox.rows import Position
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import insert_statement
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.domain.core.submission.values import KeyTaken, NewTask
+from tasks_app.domain.merging.merged_calls import MergingCall
+from tasks_app.instants import US_PER_MS
+from tasks_app.rules.debounce import OpenGroup
+from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.runtime.hints import HintKind
+from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
+
+
+class GroupRow(NamedTuple):
+    burst_id: str
+    task_id: str
+    began_at: int
+    outbox_id: str | None = None
+    outbox_position: int | None = None
+    written_at: int | None = None
+
+    @property
+    def position(self) -> Position | None:
+        if self.outbox_id is None or self.outbox_position is None or self.written_at is None:
+            return None
+        return Position(self.outbox_id, self.outbox_position, self.written_at)
+
+
+class _Replacement(NamedTuple):
+    successor_id: str
+    actor: Actor | None  # who has made the arriving call; None for the credential
+
+
+class DebounceGroups:
+    def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
+        self.replaced: dict[str, _Replacement] = {}
+        self.merging_calls: list[MergingCall] = []
+        self.follows: dict[str, str | None] = {}  # id of a new task -> the started task that it must wait for
+        self._tasks = tasks
+        self._last_started: dict[str, str | None] = {}
+        self._stored: set[str] = set()
+        self._open: dict[str, OpenGroup] = {}  # the groups whose newest task can still be replaced
+        self._changed: dict[str, GroupRow] = {}
+        self._positions: dict[str, Position | None] = {}
+        for row in locked:
+            group_id, task_id, began_at, *_ = row
+            self._positions[group_id] = row.position
+            self._stored.add(group_id)
+            task = tasks.get(task_id)
+            if task is None:
+                continue
+            self._last_started[group_id] = _to_follow_after(task)
+            if task.state in NOT_STARTED and task.attempts == 0:
+                self._open[group_id] = OpenGroup(task_id, began_at, task.available_at)
+
+    def open_for(self, request: SubmitRequest) -> OpenGroup | None:
+        group_id = _group_id(request)
+        return None if group_id is None else self._open.get(group_id)
+
+    def add(self, new: NewTask) -> None:
+        group_id = _group_id(new.submission.request)
+        debounce = new.submission.request.debounce
+        if group_id is None or debounce is None:
+            return
+        submission, task, _ = new
+        group, latest_position = self._open.get(group_id), self._positions.get(group_id)
+        if group is not None and submission.position is not None and submission.position.precedes(latest_position):
+            self.replaced[task.task_id] = _Replacement(group.task_id, submission.actor)
+            self.merging_calls.append(MergingCall(group.task_id, group.task_id, task.task_id, task.tags))
+            return
+        # A new group begins at the time of the call. That is earlier than now if the call has waited in an outbox.
+        began_at = task.available_at - debounce.wait_ms * US_PER_MS
+        if group is not None:
+            self.replaced[group.task_id] = _Replacement(task.task_id, submission.actor)
+            self.merging_calls.append(MergingCall(group.task_id, task.task_id, task.task_id, task.tags))
+            began_at = group.began_at
+        # A direct call keeps the position, so that it is not replaced by a call that is older than its predecessor.
+        position = self._positions[group_id] = submission.position or latest_position
+        self.follows[task.task_id] = self._last_started.get(group_id)
+        self._open[group_id] = OpenGroup(task.task_id, began_at, task.available_at)
+        self._changed[group_id] = GroupRow(group_id, task.task_id, began_at, *(position or ()))
+
+    def store(self, tx: Tx) -> None:
+        """Raises KeyTaken if a concurrent submit has inserted a group first, since reading an absent row locks
+        nothing.
+        """
+        changed = sorted(self._changed.values())
+        absent = [row for row in changed if row.burst_id not in self._stored]
+        if absent:
+            insert = tx.dialect.insert_ignore(insert_statement("orbit_burst", GroupRow._fields, absent))
+            if tx.execute(*insert) != len(absent):
+                raise KeyTaken
+        update = (
+            f"UPDATE orbit_burst SET {', '.join(f'{name} = %s' for name in GroupRow._fields[1:])} WHERE burst_id = %s"
+        )
+        stored = [row for row in changed if row.burst_id in self._stored]
+        tx.script([(update, [*row[1:], row.burst_id]) for row in stored])
+
+    def cancel_replaced(self, ledger: Ledger, inserted: Mapping[str, TaskRow], credential: Actor) -> None:
+        rows = {**self._tasks, **inserted}
+        for task_id, (successor_id, actor) in self.replaced.items():
+            row = rows[task_id]
+            data = {"superseded_by": successor_id}
+            # A worker may have reserved the task, and must drop it.
+            ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
+            ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
+            ledger.write_audit(actor or credential, "task.superseded", row, revision=row.revision - 1, data=data)
+
+
+def _to_follow_after(newest: TaskRow) -> str | None:
+    if not newest.attempts and newest.state is not TaskState.UNKNOWN:
+        return newest.follows_id
+    may_still_run = newest.state in UNFINISHED or newest.losses > 0
+    return newest.task_id if may_still_run else None
+
+
+def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:
+    """Locks in the order of the groups' ids."""
+    group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
+    if not group_ids:
+        return []
+    # Without the index hint, the database may scan a small table, and would then wait for the locks of other groups.
+    index = tx.dialect.force_primary_key()
+    rows = tx.rows(
+        f"SELECT {', '.join(GroupRow._fields)} FROM orbit_burst{index} WHERE burst_id IN"
+        f" ({dialect.placeholders(group_ids)}) ORDER BY burst_id{tx.dialect.for_update()}",
+        group_ids,
+    )
+    return [GroupRow(*row) for row in rows]
+
+
+def _group_id(request: SubmitRequest) -> str | None:
+    """The format is stored. It leaves out the handler's version, so that a group continues through a deploy."""
+    if request.debounce is None:
+        return None
+    identity = json.dumps([request.queue_id, request.handler, request.debounce.key])
+    return hashlib.sha256(identity.encode("ascii")).hexdigest()[:32]

@@ -1,0 +1,147 @@
+"""Lists the kinds of rows that retention deletes, in the order in which a round deletes them.
+
+kind              kept for ORBIT_RETAIN_…   counted from      and at least until
+tasks             TASKS                     the task's end    its replay is deleted, and its tree does not need it
+  dead letters    DEAD_LETTERS, if longer   the task's end    it no longer halts a sequence
+succeeded         SUCCEEDED                 the task's end    no parent, descendant or webhook needs it
+events            EVENTS                    the event         the task has ended
+task logs         TASK_LOGS                 the attempt's start
+receipts          RECEIPTS                  acceptance        the task has ended, and no workflow can repeat the key
+generated keys    SUCCEEDED                 acceptance        the task is deleted
+firings           TASKS                     the firing        the task has ended
+deleted plans     like dead letters         the deletion      its firings are deleted
+bursts            no period                                   the group's newest task has succeeded or is deleted
+unique keys       no period                                   the task that has the key has ended
+joined calls      TASKS                     the call          the task is deleted
+merged calls      one day                   the task's end
+merges            one day                   the task's end
+positions         AUDIT                     the schedule's last change from an outbox
+audit             AUDIT                     the entry
+submission audit  SUBMISSION_AUDIT          the entry         the task has ended
+cancels           AUDIT                     the creation of the standing cancel
+bulk              AUDIT                     the confirmation of the bulk operation
+throughput        two weeks at most         the start of the measured time
+
+Receipts and generated keys are idempotency records, bursts are debounce groups, and joined calls are those that joined
+an existing task by its unique key.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from django.conf import settings
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.queries import feed_gaps
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.retention import (
+    deleted_plans,
+    generated_keys,
+    old_tasks,
+    old_throughput,
+    queries,
+    receipts,
+    short_history,
+    simple_kinds,
+    submission_audit,
+    succeeded_tasks,
+)
+from tasks_app.domain.retention.kind import Kind, Scan
+from tasks_app.domain.retention.simple_kinds import (
+    deleting_from,
+    expiring_by_age,
+    expiring_by_age_after_task,
+    expiring_with_newest_task,
+)
+from tasks_app.models import Burst, UniqueKey
+
+
+def _delete_events(tx: Tx, event_ids: Sequence[str], cutoff: int) -> int:
+    feed_gaps.record_deleted_events(event_ids)
+    return queries.delete_rows(tx, "orbit_event", "event_id", event_ids)
+
+
+_BUILT_IN_KINDS = (
+    Kind(
+        "tasks",
+        lambda: settings.ORBIT.retain_tasks_days,
+        old_tasks.find_tasks,
+        old_tasks.delete_tasks,
+        Scan.FROM_LAST_ROUND,
+        find_overdue=old_tasks.find_overdue_tasks,
+    ),
+    Kind(
+        "succeeded",
+        # `succeeded_days` is None if succeeded tasks have no period of their own. The kind then finds nothing.
+        lambda: short_history.succeeded_days() or settings.ORBIT.retain_tasks_days,
+        succeeded_tasks.find_succeeded,
+        succeeded_tasks.delete_succeeded,
+        Scan.FROM_LAST_ROUND,
+        find_overdue=succeeded_tasks.find_overdue_succeeded,
+    ),
+    replace(
+        expiring_by_age_after_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.retain_events_days),
+        delete=_delete_events,
+    ),
+    expiring_by_age("task logs", "orbit_task_log", "attempt_id", lambda: settings.ORBIT.retain_task_logs_days),
+    Kind(
+        "receipts",
+        lambda: settings.ORBIT.retain_receipts_days,
+        receipts.find,
+        deleting_from("orbit_idempotency_record", "record_id"),
+        Scan.FROM_LAST_ROUND,
+    ),
+    Kind(
+        generated_keys.GENERATED_KEYS,
+        lambda: short_history.generated_key_days() or settings.ORBIT.retain_receipts_days,
+        generated_keys.find_generated_keys,
+        deleting_from("orbit_idempotency_record", "record_id"),
+        Scan.FROM_LAST_ROUND,
+    ),
+    Kind(
+        "firings",
+        lambda: settings.ORBIT.retain_tasks_days,
+        simple_kinds.find_firings,
+        deleting_from("orbit_plan_firing", "id"),
+        start_after=0,
+    ),
+    Kind("deleted plans", old_tasks.dead_letters_days, deleted_plans.find, deleted_plans.delete, Scan.ONCE_PER_REVISIT),
+    expiring_with_newest_task("bursts", Burst, "orbit_burst", "burst_id"),
+    expiring_with_newest_task("unique keys", UniqueKey, "orbit_unique_key", "key_id"),
+    Kind(
+        "joined calls",
+        lambda: settings.ORBIT.retain_tasks_days,
+        simple_kinds.find_joined_calls,
+        deleting_from("orbit_joined_call", "call_id"),
+        Scan.FROM_LAST_ROUND,
+    ),
+    simple_kinds.expiring_with_shared_task("merged calls", "orbit_merged_call", "row_id"),
+    simple_kinds.expiring_with_shared_task("merges", "orbit_merge", "merge_id"),
+    Kind(
+        "positions",
+        lambda: settings.ORBIT.retain_audit_days,
+        simple_kinds.find_schedule_positions,
+        simple_kinds.delete_schedule_positions,
+        Scan.ONCE_PER_REVISIT,
+    ),
+    expiring_by_age("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days),
+    Kind(
+        "submission audit",
+        lambda: settings.ORBIT.retain_submission_audit_days,
+        submission_audit.find_submissions,
+        deleting_from("orbit_audit_entry", "audit_id"),
+        save_position=submission_audit.save_position,
+    ),
+    expiring_by_age("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days),
+    expiring_by_age("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days),
+    Kind("throughput", lambda: throughput.KEPT_DAYS, old_throughput.find, old_throughput.delete),
+)
+_kinds = {kind.name: kind for kind in _BUILT_IN_KINDS}
+
+
+def register(kind: Kind) -> None:
+    _kinds[kind.name] = kind
+
+
+def kinds() -> tuple[Kind, ...]:
+    return tuple(_kinds.values())

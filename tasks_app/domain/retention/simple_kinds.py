@@ -1,0 +1,114 @@
+"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from django.conf import settings
+from django.db.models import Q
+
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.merging.stopping import with_key_of_stopping_task
+from tasks_app.domain.retention import queries
+from tasks_app.domain.retention.kind import Found, Kind, Scan, assumed_now
+from tasks_app.domain.upkeep.checks import Row
+from tasks_app.instants import from_datetime
+from tasks_app.models import Burst, PlanFiring, Task, UniqueKey
+from tasks_app.states import REPLAYABLE
+
+
+def expiring_by_age(
+    name: str, table: str, id_column: str, days: Callable[[], int], *, where: str = queries.ANY_ROW
+) -> Kind:
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+        matches = f"CASE WHEN {where} THEN 1 ELSE 0 END"
+        rows, continue_after = queries.oldest_rows(tx, table, id_column, matches, after, cutoff, size)
+        return Found([row_id for row_id, is_match in rows if is_match], continue_after)
+
+    return Kind(name, days, find, deleting_from(table, id_column, where), Scan.FROM_LAST_ROUND)
+
+
+def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Callable[[], int]) -> Kind:
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+        rows, continue_after = queries.oldest_rows(tx, table, id_column, "task_id", after, cutoff, size)
+        return Found(queries.of_ended_tasks(rows, as_of=assumed_now(cutoff, days())), continue_after)
+
+    return Kind(name, days, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
+
+
+def find_schedule_positions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """The IDs are hashes, so all rows are read."""
+    select = "SELECT schedule_id, updated_at FROM orbit_schedule_position WHERE schedule_id > %s ORDER BY schedule_id"
+    rows = tx.rows(f"{select} LIMIT {size}", [after])
+    return Found([row_id for row_id, updated_at in rows if updated_at < cutoff], queries.last_id_if_full(rows, size))
+
+
+def delete_schedule_positions(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
+    return queries.delete_rows(tx, "orbit_schedule_position", "schedule_id", row_ids, f"updated_at < {cutoff:d}")
+
+
+def deleting_from(table: str, id_column: str, where: str = queries.ANY_ROW) -> Callable[[Tx, Sequence[Any], int], int]:
+    return lambda tx, row_ids, cutoff: queries.delete_rows(tx, table, id_column, row_ids, where)
+
+
+def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: str, id_column: str) -> Kind:
+    # A bulk replay takes a debounced task only if such a row names it.
+    kept_states = sorted(REPLAYABLE) if model is Burst else []
+
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+        # The IDs are hashes, so the whole table is read. It holds the keys in use, and those of kept tasks.
+        sql = f"SELECT {id_column}, task_id FROM {table} WHERE {id_column} > %s ORDER BY {id_column} LIMIT {size}"
+        rows = tx.rows(sql, [after])
+        return Found(_of_tasks_ended_before(rows, cutoff, kept_states), queries.last_id_if_full(rows, size))
+
+    def delete(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
+        # The rows are checked again under their locks, because a submit may have reused one for a new task.
+        rows = list(with_ids(model, row_ids).select_for_update(skip_locked=True).values_list("pk", "task_id"))
+        # A row stays while it leads to an earlier task that the next one with its key must wait for.
+        task_ids = [task_id for _, task_id in rows if task_id is not None]
+        needed = _following_unfinished_task(task_ids) if model is Burst else with_key_of_stopping_task(tx, task_ids)
+        unneeded_rows = [(row_id, task_id) for row_id, task_id in rows if task_id not in needed]
+        expired_ids = _of_tasks_ended_before(unneeded_rows, cutoff, kept_states)
+        return queries.delete_rows(tx, table, id_column, expired_ids) if expired_ids else 0
+
+    return Kind(name, lambda: 0, find, delete)  # The period is 0 days, so `cutoff` is the present.
+
+
+def _following_unfinished_task(task_ids: Sequence[str]) -> set[str]:
+    followers = with_ids(Task, task_ids).filter(attempts=0, follows_id__isnull=False)
+    earlier_ids = dict(followers.values_list("pk", "follows_id"))
+    unfinished = set(with_ids(Task, earlier_ids.values()).filter(finished_at=None).values_list("pk", flat=True))
+    return {task_id for task_id, earlier_id in earlier_ids.items() if earlier_id in unfinished}
+
+
+def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int, kept_states: Sequence[str]) -> list[str]:
+    """Takes (row ID, task ID) pairs. Returns the rows whose task is gone, or ended in time and not in `kept_states`."""
+    tasks = with_ids(Task, [task_id for _, task_id in rows if task_id is not None])
+    kept = set(tasks.filter(~Q(finished_at__lt=cutoff) | Q(state__in=kept_states)).values_list("pk", flat=True))
+    return [row_id for row_id, task_id in rows if task_id not in kept]
+
+
+def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:
+    rows = PlanFiring.objects.filter(id__gt=after).order_by("id").values_list("id", "task_id", "created_at")[:size]
+    old = [(firing_id, task_id) for firing_id, task_id, created_at in rows if from_datetime(created_at) < cutoff]
+    now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
+    return Found(queries.of_ended_tasks(old, as_of=now_us), queries.last_id_if_full(old, size))
+
+
+def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    rows, continue_after = queries.oldest_rows(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
+    existing = set(with_ids(Task, {task_id for _, task_id in rows}).values_list("pk", flat=True))
+    return Found([call_id for call_id, task_id in rows if task_id not in existing], continue_after)
+
+
+def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+        # One statement reads the merge and its task, because a debounced call ends one task and names the next.
+        is_needed = (
+            "(SELECT COUNT(*) FROM orbit_merge m JOIN orbit_task t ON t.task_id = m.task_id"
+            f" WHERE m.merge_id = {table}.merge_id AND (t.finished_at IS NULL OR t.finished_at >= {cutoff:d}))"
+        )
+        rows, continue_after = queries.oldest_rows(tx, table, id_column, is_needed, after, cutoff, size)
+        return Found([row_id for row_id, needed in rows if not needed], continue_after)
+
+    return Kind(name, lambda: 1, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)

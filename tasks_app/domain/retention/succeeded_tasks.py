@@ -1,0 +1,153 @@
+"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries."""
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from django.conf import settings
+from django.db.models import Q, QuerySet
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.index_hints import using_index, with_ids
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.queries import feed_gaps
+from tasks_app.domain.queries.reads import children_sql
+from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.retention import queries, short_history, task_trees
+from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now
+from tasks_app.domain.retention.old_tasks import delete_locked_tasks
+from tasks_app.domain.retention.pacing import ROWS_MAX
+from tasks_app.domain.retention.queries import delete_statement
+from tasks_app.domain.retention.submission_audit import SUBMISSION_ACTIONS, SUBMISSION_ACTORS
+from tasks_app.domain.retention.task_trees import ExpiredTask
+from tasks_app.models import AuditEntry, Event, Operation, Task, Webhook
+from tasks_app.states import TaskState
+
+_IS_LIVE: Final = "t.state <> 'SUCCEEDED' OR t.finished_at >= %s"  # The parameter is the cutoff.
+
+
+def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    days = short_history.succeeded_days()
+    if days is None:
+        return Found([], continue_after=None)
+    # Tasks that are past the general period too are left to `old_tasks.find_tasks`.
+    tasks_cutoff = assumed_now(cutoff, days) - settings.ORBIT.retain_tasks_days * US_PER_DAY
+    columns = "state, finished_at, parent_task_id"
+    rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
+    parent_by_task = {
+        task_id: parent_id
+        for task_id, state, finished_at, parent_id in rows
+        if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
+    }
+    for task_id in _needed_attention(parent_by_task):
+        del parent_by_task[task_id]
+    needed = _still_needed(tx, parent_by_task, cutoff)
+    may_expire_later = any(finished_at is None or finished_at >= cutoff for _, _, finished_at, _ in rows)
+    return Found(sorted(parent_by_task.keys() - needed), continue_after, needs_revisit=may_expire_later or bool(needed))
+
+
+def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Starts after the newest succeeded task that was deleted, because the table begins with weeks of failed tasks."""
+    return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
+
+
+def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
+    """Skips the tasks that another transaction has locked."""
+    rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
+    tasks = task_trees.detach(tx, [ExpiredTask(*row) for row in rows])
+    if not tasks:
+        return 0
+    locked_ids = [task.task_id for task in tasks]
+    deleted = delete_locked_tasks(tx, tasks, run_first=_delete_history_statements(tx, locked_ids))
+    short_history.note_deleted(max(locked_ids))  # Last, because it locks a row that relays' requests update too.
+    return deleted
+
+
+def _needed_attention(task_ids: Collection[str]) -> set[str]:
+    """Returns the tasks that were once UNKNOWN, or on which an operator acted. They stay as long as other tasks."""
+    if not task_ids:
+        return set()
+    # Submissions and signals are audited too, but they are routine if a program or Orbit itself has sent them.
+    routine = Q(actor_kind__in=SUBMISSION_ACTORS, action__in=[*SUBMISSION_ACTIONS, Operation.TASK_SIGNAL])
+    with_operator_action = _audit_entries(task_ids).exclude(routine).values_list("object_id", flat=True)
+    were_unknown = _events(task_ids).filter(state=TaskState.UNKNOWN).values_list("task_id", flat=True)
+    return {*with_operator_action, *were_unknown}
+
+
+def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) -> set[str]:
+    if not parent_by_task:
+        return set()
+    return {
+        *_needed_by_parents(parent_by_task, cutoff),
+        *_needed_by_children(tx, parent_by_task, cutoff),
+        *task_trees.tops_of_live_trees(tx, parent_by_task, _IS_LIVE, [cutoff]),
+        *_needed_by_webhooks(parent_by_task),
+    }
+
+
+def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> list[str]:
+    """A parent that has not succeeded may read their results again."""
+    parents = with_ids(Task, set(parent_by_task.values()) - {None})
+    remaining_parent_ids = set(
+        parents.exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff).values_list("pk", flat=True)
+    )
+    return [task_id for task_id, parent_id in parent_by_task.items() if parent_id in remaining_parent_ids]
+
+
+def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:
+    """An operator may look for the parent of a child that has not succeeded."""
+    rows = tx.rows(
+        f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"
+        f" WHERE c.parent_id IN ({dialect.placeholders(task_ids)}) AND ({_IS_LIVE})",
+        [*task_ids, cutoff],
+    )
+    return [task_id for (task_id,) in rows]
+
+
+def _needed_by_webhooks(task_ids: Collection[str]) -> list[str]:
+    if not Webhook.objects.exists():
+        return []
+    successes = list(_events(task_ids).filter(state=TaskState.SUCCEEDED).defer("data"))
+    hooks = Webhook.objects.filter(namespace_id__in={event.namespace_id for event in successes})
+    return [event.task_id for hook in hooks for event in successes if _has_yet_to_send(hook, event)]
+
+
+def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
+    return (
+        hook.namespace_id == event.namespace_id
+        and (event.position is None or event.position > hook.position)  # None: not numbered in the feed yet
+        and event.created_at >= hook.since
+        and event.state in hook.states.split()
+        and (not hook.queue_ids or event.queue_id in hook.queue_ids.split())
+    )
+
+
+def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
+    """Also records the events as deleted, for the readers of the feed."""
+    of_tasks = f"IN ({dialect.placeholders(task_ids)})"
+    events_by_task = f"orbit_event{tx.dialect.force_index('event_of_task')}"
+    entries_by_object = f"orbit_audit_entry{tx.dialect.force_index('audit_of_object')}"
+    events, entries = tx.queries(
+        (f"SELECT event_id FROM {events_by_task} WHERE task_id {of_tasks}", task_ids),
+        (f"SELECT audit_id, action FROM {entries_by_object} WHERE object_id {of_tasks}", task_ids),
+    )
+    statements = []
+    # A period that the operator has set for events or audit entries takes precedence, so those rows then stay.
+    if not short_history.is_configured("retain_events_days"):
+        event_ids = [event_id for (event_id,) in events]
+        for row_ids in in_batches(event_ids, ROWS_MAX):
+            feed_gaps.record_deleted_events(row_ids)
+            statements.append(delete_statement("orbit_event", "event_id", row_ids))
+    if not short_history.is_configured("retain_audit_days", "retain_submission_audit_days"):
+        audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]
+        for row_ids in in_batches(audit_ids, ROWS_MAX):
+            statements.append(delete_statement("orbit_audit_entry", "audit_id", row_ids))
+    return statements
+
+
+def _events(task_ids: Collection[str]) -> QuerySet[Event]:
+    return using_index(Event.objects.filter(task_id__in=list(task_ids)), "event_of_task")
+
+
+def _audit_entries(task_ids: Collection[str]) -> QuerySet[AuditEntry]:
+    return using_index(AuditEntry.objects.filter(object_id__in=list(task_ids)), "audit_of_object")

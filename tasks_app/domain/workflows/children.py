@@ -1,0 +1,112 @@
+"""Wakes parents whose children have all ended.
+
+The children's states are read while the parent is locked, instead of being counted, so the parent is woken even if its
+last two children end concurrently. Ending a child adds no work to its own transaction: a hint after the commit wakes
+the parent quickly, and a sweep over all waiting parents covers lost hints.
+
+A waiting parent *watches* only its newest unfinished child (`orbit_wait.child_id`). When that one has ended, the parent
+is woken, or watches the next.
+"""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, reading, run_transaction
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.rows import lock
+from tasks_app.domain.workflows import waits
+from tasks_app.models import Task
+from tasks_app.runtime.hints import Hint, HintKind, subscribe
+
+SWEEP_ROWS = 20_000
+HINT_BATCH_SECONDS = 0.05  # between two checks of hints, so that a stream of them is checked in batches
+FLOW_HANDLER = "orbit.flow"
+_HINTS_MAX = 10_000  # further ones are left to the sweep
+
+
+class ParentWaker:
+    """Wakes waiting parents. A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
+
+    def __init__(self) -> None:
+        self.wakeup = threading.Event()
+        self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
+        self._is_listening = False
+        self._next_check_at = 0.0
+        self._after = ""
+
+    def step(self) -> None:
+        if not self._is_listening:
+            self._is_listening = True
+            subscribe(self._on_hint)
+        failure: Exception | None = None
+        for parent_id in [*self._from_hints(), *self._overdue()]:
+            try:
+                run_transaction(partial(_wake, parent_id=parent_id))
+                crash_points.point("children.committed")
+            except Exception as error:  # one failure must not block the other parents; the sweep retries it
+                failure = error
+        if failure is not None:
+            raise failure
+
+    def _on_hint(self, hint: Hint) -> None:
+        if hint.kind is HintKind.CHILD_ENDED:
+            self._hinted.append(hint.task_id)
+            self.wakeup.set()
+
+    def _from_hints(self) -> list[str]:
+        if not self._hinted:
+            return []
+        time.sleep(max(0.0, self._next_check_at - time.monotonic()))
+        self._next_check_at = time.monotonic() + HINT_BATCH_SECONDS
+        hinted = sorted({self._hinted.popleft() for _ in range(len(self._hinted))})
+        rows = _watched(f"child_id IS NOT NULL AND task_id IN ({dialect.placeholders(hinted)})", hinted)
+        return [parent_id for parent_id, _, has_ended in rows if has_ended]
+
+    def _overdue(self) -> list[str]:
+        rows = _watched(f"child_id > %s ORDER BY child_id LIMIT {SWEEP_ROWS}", [self._after])
+        self._after = max(child_id for _, child_id, _ in rows) if len(rows) == SWEEP_ROWS else ""
+        return [parent_id for parent_id, _, has_ended in rows if has_ended]
+
+
+def _watched(condition: str, params: Sequence[str]) -> Sequence[tuple[str, str, bool]]:
+    """Returns (parent, watched child, whether it has ended or was pruned) for the waits that match an SQL condition.
+
+    It takes no locks, because they would block a busy parent.
+    """
+    with reading() as tx:
+        return tx.rows(
+            "SELECT w.task_id, w.child_id, c.finished_at IS NOT NULL OR c.task_id IS NULL"
+            f" FROM (SELECT task_id, child_id FROM orbit_wait WHERE {condition}) w"
+            " LEFT JOIN orbit_task c ON c.task_id = w.child_id",
+            params,
+        )
+
+
+def _wake(tx: Tx, *, parent_id: str) -> None:
+    row = lock(tx, [parent_id]).get(parent_id)
+    if row is None:
+        return
+    ledger = Ledger(tx)
+    wait = waits.current(row)
+    next_child_id = None
+    if wait is not None and wait.child_id is not None:
+        next_child_id = waits.last_unfinished_child(tx, parent_id, up_to=wait.child_id)
+        if next_child_id is None:
+            waits.wake(ledger, row)
+    ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [next_child_id, parent_id])
+    ledger.flush()
+    crash_points.point("children.before_commit")
+
+
+def is_flow(namespace_id: str, task_id: str) -> bool:
+    return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
+
+
+def flows_among(task_ids: Collection[str]) -> set[str]:
+    handlers = with_ids(Task, task_ids).values_list("task_id", "handler__handler")
+    return {task_id for task_id, handler in handlers if handler == FLOW_HANDLER}

@@ -1,0 +1,245 @@
+"""Decides which recorded steps and signals a replay inherits, and copies them.
+
+An operator can leave some records out with `Edits`. The original's records never change, so they still show what went
+wrong. Once-only steps and gathers survive every edit, and only a replay with `steps=False` repeats their work.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django.db.models import Q, QuerySet, Subquery
+
+from tasks_app import errors, ids
+from tasks_app.contract import gathers
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.workflows import step_records, steps
+from tasks_app.domain.workflows.children import is_flow
+from tasks_app.domain.workflows.step_records import Entry, Kind
+from tasks_app.instants import to_datetime
+from tasks_app.limits import SIGNAL_PREFIX
+from tasks_app.models import IdempotencyRecord, Operation, Step, Task
+from tasks_app.states import Steps, StepState, TaskState
+
+# The children that a replay of their parent submits again. A superseded child has left its work to a later call.
+NEVER_STARTED: Final = Q(
+    state__in=[TaskState.CANCELED, TaskState.EXPIRED], attempts=0, superseded_by=None, replayed_as=None
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SignalCorrection:
+    """Replaces a signal, or the timeout of a wait for it. `payload` is JSON text. With None, the replay waits again."""
+
+    name: str
+    payload: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Edits:
+    """How a replay differs from its original. `payload` is JSON text.
+
+    `rerun_repeatable` discards the results of repeatable steps. With `signal`, it applies only to the steps that were
+    recorded after that signal, because the others cannot depend on it.
+    """
+
+    payload: str | None = None
+    signal: SignalCorrection | None = None
+    rerun_repeatable: bool = False
+
+    def for_audit(self) -> dict[str, Any]:
+        """Describes the edits without their content, because reading the audit log does not need `read_payload`."""
+        described: dict[str, Any] = {}
+        if self.payload is not None:
+            described["payload_edited"] = True
+        if self.signal is not None:
+            described["signal_removed" if self.signal.payload is None else "signal_replaced"] = self.signal.name
+        if self.rerun_repeatable:
+            described["steps_discarded"] = "repeatable"
+        return described
+
+
+NO_EDITS: Final = Edits()
+
+
+class Records:
+    """The completed steps and the signals of a task, in the order in which they were first recorded.
+
+    `all` ends with the records in `unsaved`, which list the children that an interrupted gather has submitted.
+    """
+
+    def __init__(self, task_id: str) -> None:
+        self.all = list(Step.objects.filter(task_id=task_id, state__in=steps.FINISHED).order_by("number"))
+        self.unsaved = _interrupted_gathers(task_id, self.all)
+        self.all += self.unsaved
+        self._entries = step_records.decode(self.all)
+        self._waits_by_signal: dict[str, list[Entry]] = {}
+        for entry in self._entries:
+            if entry.last is None:
+                continue
+            for name in entry.signals:
+                self._waits_by_signal.setdefault(name, []).append(entry)
+
+    def inherited(self, edits: Edits) -> list[Step]:
+        signal = None if edits.signal is None else edits.signal.name
+        discarded = self.repeatable(after_signal=signal) if edits.rerun_repeatable else []
+        if signal is not None:
+            # Both records of the wait are discarded. With its old deadline or outcome, the replay would not wait again.
+            for wait in self._ended_waits(signal):
+                discarded.append(wait.first)
+                if wait.last is not None:
+                    discarded.append(wait.last)
+        if edits != NO_EDITS:  # Other input may lead to other children, so the replay need not ask for these again.
+            discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
+        discarded_names = {step.name for step in discarded if step.begun_at is None}
+        return [step for step in self.all if step.name not in discarded_names]
+
+    def signals(self) -> dict[str, str | None]:
+        """Returns the payload of each received signal by name, and None for each signal whose wait timed out."""
+        payloads: dict[str, str | None] = {}
+        for name in sorted(self._waits_by_signal, key=self.number_of_signal):
+            ending = self._ended_waits(name)[0].last
+            if ending is not None and ending.state == StepState.SIGNAL:
+                payloads[name] = ending.result or "null"
+            else:
+                payloads[name] = None
+        return payloads
+
+    def once_only(self) -> list[Step]:
+        return [step for step in self.all if step.begun_at is not None]
+
+    def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
+        after_number = 0 if after_signal is None else self.number_of_signal(after_signal)
+        handler_steps = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
+        return [step for step in handler_steps if step.begun_at is None and step.number > after_number]
+
+    def has_children(self) -> bool:
+        has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
+        return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
+
+    def number_of_signal(self, name: str) -> int:
+        return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
+
+    def _ended_waits(self, name: str) -> list[Entry]:
+        """Returns the entries that a correction of this signal replaces.
+
+        These are the waits that received the signal. If none did, they are the last wait that timed out, and the signal
+        itself if it came too late. Earlier timeouts stay, so that the replay reaches the signal by the same path.
+        """
+        waits = self._waits_by_signal.get(name)
+        if not waits:
+            message = "the task has not received this signal"
+            raise errors.FailedPrecondition.about("signal", "was not received", message)
+        received = [entry for entry in waits if entry.last and entry.last.state == StepState.SIGNAL]
+        # A signal that no wait has received is an entry of a single record.
+        was_awaited = any(entry.first is not entry.last for entry in received)
+        if was_awaited:
+            return received
+        timed_out = [entry for entry in waits if entry not in received]
+        return timed_out[-1:] + received
+
+
+def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
+    """Returns unsaved records for the children that a gather submitted but did not get to record.
+
+    With these records, a replay does not submit them again.
+    """
+    receipts = _gather_receipts(task_id)
+    children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
+    results = {step.name: step.result or "null" for step in recorded}
+
+    def parsed_result(name: str) -> Any:
+        return json.loads(results[name], parse_int=float)  # `int` refuses very long numbers.
+
+    parts = gathers.unrecorded_parts(task_id, children, results, parsed_result)
+    return _unsaved_parts(parts, first_number=max((step.number for step in recorded), default=0) + 1)
+
+
+def _gather_receipts(task_id: str) -> QuerySet[IdempotencyRecord]:
+    prefix = gathers.key_prefix(task_id)
+    return IdempotencyRecord.objects.filter(
+        namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
+        operation=Operation.TASK_SUBMIT,
+        idempotency_key__range=(prefix, f"{prefix}~"),
+    )
+
+
+def any_has_records(task_ids: Sequence[str]) -> bool:
+    """Whether a replay of one of these tasks may inherit something."""
+    recorded = Step.objects.filter(task_id__in=task_ids).values("task_id")
+    receipts = [_gather_receipts(task_id).values("task_id") for task_id in task_ids]
+    return recorded.union(*receipts, all=True).exists()
+
+
+def _unsaved_parts(parts: Mapping[str, object], first_number: int) -> list[Step]:
+    texts = {name: json.dumps(part, separators=(",", ":")) for name, part in parts.items()}
+    return [
+        Step(name=name, number=number, state=StepState.DONE, result=text, size=steps.result_bytes(text))
+        for number, (name, text) in enumerate(texts.items(), first_number)
+    ]
+
+
+def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[Step]:
+    """Returns the inherited records, with each gather reopened whose children were canceled together with the task.
+
+    Such a gather becomes a part that lacks the children that never started, so the replay submits them again.
+    """
+    inherited = records.inherited(edits)
+    waiting = [entry for entry in step_records.decode(inherited) if entry.kind is Kind.GATHER and entry.last is None]
+    canceled = Task.objects.filter(pk=source_id, state=TaskState.CANCELED).only("namespace_id")
+    source = canceled.first() if waiting else None
+    if source is None or is_flow(source.namespace_id, source_id):
+        return inherited
+    for gather in waiting:
+        never_started: set[str] = set()
+        for child_ids in in_batches(gather.child_ids):
+            never_started.update(with_ids(Task, child_ids).filter(NEVER_STARTED).values_list("pk", flat=True))
+        if not never_started:
+            continue
+        name, number = gather.first.name, gather.first.number
+        inherited = [step for step in inherited if not gathers.is_record_of(name, step.name)]
+        parts = gathers.remaining_parts(name, gather.parent_id or source_id, gather.child_ids, without=never_started)
+        inherited += _unsaved_parts(parts, number)
+    return sorted(inherited, key=lambda step: step.number)
+
+
+def has_entered_result(task_id: str) -> bool:
+    return Step.objects.filter(task_id=task_id, state=StepState.DONE, decided_by__isnull=False).exists()
+
+
+def replay_steps_status(source_id: str, edits: Edits) -> Steps:
+    states = {step.state for step in _records_for_replay(source_id, Records(source_id), edits)}
+    if edits.signal is not None and edits.signal.payload is not None:
+        states.add(StepState.SIGNAL)
+    return steps.status_of(states)
+
+
+def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
+    records = Records(source_id)
+    copies = _records_for_replay(source_id, records, edits)
+    if any(not step.step_id for step in copies):  # These were not counted toward the original's limits.
+        _require_room_in_frame(copies, "steps")
+    if edits.signal is not None and edits.signal.payload is not None:
+        name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload
+        number = records.number_of_signal(edits.signal.name)
+        corrected = Step(name=name, number=number, state=StepState.SIGNAL, result=payload, decided_by=actor.name)
+        corrected.size = steps.result_bytes(payload)
+        corrected.done_at = to_datetime(tx.now_us)
+        copies = sorted([*copies, corrected], key=lambda step: step.number)
+        _require_room_in_frame(copies, "payload")
+    for step in copies:
+        step.step_id = ids.new_id(tx.now_us)
+        step.task_id = task_id
+        step.attempt = 0  # No attempt of the replay has recorded it.
+        step.done_at = step.done_at or to_datetime(tx.now_us)
+    Step.objects.bulk_create(copies)
+    Task.objects.filter(task_id=task_id).update(steps=status)
+
+
+def _require_room_in_frame(records: Sequence[Step], field: str) -> None:
+    if sum(steps.entry_bytes(step.name, step.size) for step in records) > steps.STEPS_BYTES_MAX:
+        raise errors.FailedPrecondition.about(field, steps.FRAME_FULL, steps.FRAME_FULL)

@@ -1,0 +1,181 @@
+"""Finds the descendants that a cancel covers, one generation at a time (docs/internals/decisions/workflows.md).
+
+The walk leaves out two kinds of task, together with their own descendants: a child that undoes its parent's work, and a
+debounced task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls.
+
+A walk that runs out of time stores the rest of its generation as a *remainder*, and the next call continues there. A
+remainder only saves reading, so it is harmless to lose one.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from tasks_app import ids
+from tasks_app.contract.child_counts import with_continued_originals
+from tasks_app.databases import dialect
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
+from tasks_app.domain.merging import merged_calls
+from tasks_app.domain.merging.merged_calls import MERGE_ID_SQL, Calls
+from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.queries.tree_links import tasks_below
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows.cancel_blockers import ABANDONED_AFTER_US
+from tasks_app.models import Descendant, Task
+from tasks_app.models.bulk import CancelRemainder
+from tasks_app.states import FINAL_STATES
+
+_COLUMNS: Final = f"t.task_id, t.queue_id, t.state, t.replayed_as, t.superseded_by, {MERGE_ID_SQL}"
+_WITHDRAWALS_MAX: Final = 200
+
+
+class Root(NamedTuple):
+    follows_replays: bool  # The replay of a descendant is one level below its original.
+    tags: tuple[str, ...]  # The cancel also means every call with one of these.
+
+
+class Member(NamedTuple):
+    task_id: str
+    queue_id: str
+    state: str
+    replayed_as: str | None
+    superseded_by: str | None
+    merge_id: str | None
+    root_id: str
+
+
+def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
+    stored: set[tuple[str, bool]] = set()
+    for batch in in_batches(list(roots)):
+        remainders = CancelRemainder.objects.filter(root_id__in=batch)
+        stored.update(remainders.values_list("root_id", "follows_replays").distinct())
+    return {root_id: root for root_id, root in roots.items() if (root_id, root.follows_replays) in stored}
+
+
+def take_remainder(root_id: str, root: Root) -> list[str]:
+    remainders = CancelRemainder.objects.filter(root_id=root_id, follows_replays=root.follows_replays)
+    oldest = remainders.order_by("pk").first()
+    if oldest is None:
+        return []
+    run_idempotent_transaction(lambda tx: CancelRemainder.objects.filter(pk=oldest.pk).delete())
+    return list(json.loads(oldest.task_ids))
+
+
+class TreeWalk:
+    """One walk below several roots. Its dictionaries map task IDs to their roots."""
+
+    def __init__(self, principal: Principal, roots: Mapping[str, Root]) -> None:
+        self._principal = principal
+        self._roots = roots
+
+    def generations(self, canceled_root_ids: Collection[str]) -> Iterator[list[Member]]:
+        """Reads a generation only after the caller has handled the previous one."""
+        parents = {task_id: task_id for task_id in self._roots} | self._continued_originals()
+        # A canceled root may be a debounced call whose work a newer task has taken over.
+        merge_ids = merged_calls.merge_ids(canceled_root_ids)
+        _wanted, by_id = self._withdraw({task_id: (merge_id, task_id) for task_id, merge_id in merge_ids.items()})
+        return self._descend(parents, by_id, set(canceled_root_ids), is_whole=True)
+
+    def generations_from(self, task_ids: Sequence[str]) -> Iterator[list[Member]]:
+        (root_id,) = self._roots
+        return self._descend({}, dict.fromkeys(task_ids, root_id), set(), is_whole=False)
+
+    def store_remainder(self, members: Sequence[Member], batch_size: int) -> None:
+        """Stores the members in batches, except for the roots that have too few to be worth it.
+
+        It also deletes the remainders of cancels that never returned.
+        """
+        by_root = defaultdict(list)
+        for member in members:
+            by_root[member.root_id].append(member.task_id)
+        batches = [
+            (root_id, batch)
+            for root_id, task_ids in by_root.items()
+            if len(task_ids) >= batch_size
+            for batch in in_batches(task_ids, batch_size)
+        ]
+
+        def store(tx: Tx) -> None:
+            rows = [
+                CancelRemainder(ids.new_id(tx.now_us), root_id, self._roots[root_id].follows_replays, json.dumps(batch))
+                for root_id, batch in batches
+            ]
+            CancelRemainder.objects.bulk_create(rows, batch_size=100)
+            CancelRemainder.objects.filter(pk__lt=ids.id_floor(tx.now_us - ABANDONED_AFTER_US)).delete()
+
+        if batches:
+            run_idempotent_transaction(store)
+
+    def _descend(
+        self, parents: dict[str, str], by_id: dict[str, str], seen: set[str], *, is_whole: bool
+    ) -> Iterator[list[Member]]:
+        has_met_ended_task = False
+        while parents or by_id:
+            members = [member for member in self._read(parents, by_id) if member.task_id not in seen]
+            merged = {
+                member.task_id: (member.merge_id, member.root_id)
+                for member in members
+                if member.merge_id is not None and self._principal.in_scope(member.queue_id)
+            }
+            wanted, by_id = self._withdraw(merged)
+            generation = list({member.task_id: member for member in members if member.task_id not in wanted}.values())
+            seen.update(member.task_id for member in generation)
+            yield generation
+
+            parents = {member.task_id: member.root_id for member in generation}
+            for member in generation:
+                has_met_ended_task |= member.state in FINAL_STATES
+                if member.replayed_as and self._roots[member.root_id].follows_replays:
+                    by_id[member.replayed_as] = member.root_id
+            if is_whole and has_met_ended_task and not parents and not by_id:
+                by_id, has_met_ended_task = self._relinked(seen), False
+
+    def _continued_originals(self) -> dict[str, str]:
+        originals: dict[str, str] = {}
+        for batch in in_batches([task_id for task_id, root in self._roots.items() if root.follows_replays]):
+            replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)
+            for root_id in replays:
+                with reading() as tx:
+                    originals |= dict.fromkeys(with_continued_originals(tx.rows, root_id), root_id)
+        return originals
+
+    def _read(self, parents: Mapping[str, str], by_id: Mapping[str, str]) -> list[Member]:
+        namespace_id = self._principal.namespace_id
+        with reading() as tx:
+            rows = tasks_below(tx, parents, _COLUMNS, where="t.namespace_id = %s", params=[namespace_id])
+            members = [Member._make([*row, parents[upper_id]]) for upper_id, is_undo, *row in rows if not is_undo]
+            for batch in in_batches(list(by_id)):
+                named = tx.rows(
+                    f"SELECT {_COLUMNS} FROM orbit_task t{tx.dialect.force_primary_key()}"
+                    f" WHERE t.task_id IN ({dialect.placeholders(batch)})",
+                    list(batch),
+                )
+                members += [Member._make([*row, by_id[row[0]]]) for row in named]
+        return members
+
+    def _withdraw(self, merged: Mapping[str, tuple[str, str]]) -> tuple[set[str], dict[str, str]]:
+        """`merged` has each task's merge and root. Returns the shared tasks that other calls want, and the others."""
+
+        def withdraw(task_ids: Sequence[str], tx: Tx) -> None:
+            for task_id in task_ids:
+                merge_id, root_id = merged[task_id]
+                merged_calls.withdraw(merge_id, task_id, Calls(tags=self._roots[root_id].tags, own_call=True))
+
+        for batch in in_batches(sorted(merged), _WITHDRAWALS_MAX):
+            run_idempotent_transaction(partial(withdraw, batch))
+        # This reads after the commit, so that one of two concurrent cancels sees both withdrawals.
+        root_ids = dict(merged.values())
+        shared = merged_calls.shared_tasks(root_ids)
+        wanted = {task.task_id for task in shared.values() if task.is_wanted}
+        return wanted, {task.task_id: root_ids[merge_id] for merge_id, task in shared.items() if not task.is_wanted}
+
+    def _relinked(self, seen: Collection[str]) -> dict[str, str]:
+        """Returns the tasks that retention has linked to a root during the walk, when it deleted their parents."""
+        relinked: dict[str, str] = {}
+        for batch in in_batches(list(self._roots)):
+            links = Descendant.objects.filter(ancestor_id__in=batch).values_list("task_id", "ancestor_id")
+            relinked |= {task_id: root_id for task_id, root_id in links if task_id not in seen}
+        return relinked

@@ -1,0 +1,170 @@
+"""Suspends a task until a time, a signal or the end of all its children.
+
+Such a task is SCHEDULED like any other that is not due: `available_at` is when its wait ends at the latest, and a sweep
+wakes it. What may end the wait earlier is stored in `orbit_wait`.
+
+A task can also be SCHEDULED although it has nothing to wait for: a worker has *postponed* it, or it is *throttled*
+because it keeps restarting without progress. Then `orbit_wait.until` is when it was due, and `available_at` is later.
+
+The row in `orbit_wait` outlasts the wait, so it counts only while its `attempt` is the task's last one.
+"""
+
+import json
+from collections.abc import Iterable
+from typing import Any, Final
+
+from tasks_app import models
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.instants import NEVER_AT, US_PER_MS, format_rfc3339
+from tasks_app.limits import SIGNAL_PREFIX
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import ErrorReport, Wait, error_json
+from tasks_app.runtime.hints import Hint, HintKind
+from tasks_app.states import EventType, Lane, Steps, TaskState
+
+# A task that restarts this often without progress is throttled, with exponential backoff between these intervals.
+IDLE_RESTARTS_FREE: Final = 5
+_FIRST_INTERVAL_US: Final = 100 * US_PER_MS
+_LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
+_COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
+
+
+def suspend(
+    ledger: Ledger,
+    row: TaskRow,
+    wait: Wait,
+    error: ErrorReport | None,
+    *,
+    is_postponed: bool = False,
+    is_snoozed: bool = False,
+) -> None:
+    """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
+
+    A wait with an `error` is a retry that a library such as Celery counts itself, outside Orbit's retry policy.
+    """
+    tx = ledger.tx
+    until = None if wait.until is None else max(wait.until, tx.now_us)
+    child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
+    have_children_ended = wait.children and child_id is None
+    due_at = NEVER_AT if until is None else until
+    if _is_signaled(tx, row, wait) or have_children_ended:
+        due_at = tx.now_us
+    due_at = _throttled_due_at(tx, row, due_at)
+
+    data = _event_data(row, wait)
+    if wait.children:
+        # The last child may end while this commits, so the parent is checked again after the commit.
+        ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
+    signals = json.dumps(wait.signals, ensure_ascii=False)
+    # A postponed task has asked for no wait, so its `until` is when it was due before this attempt.
+    own_wait_end = row.available_at if is_postponed else until
+    values = (row.task_id, row.attempts, own_wait_end, signals, child_id)
+    ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
+    tx.after_commit(telemetry.WAITS.inc)
+
+    # A wait uses up no attempt. It also resets `losses`: reaching a wait shows that the task does not crash its
+    # workers, and a task that polls for a month must survive their restarts.
+    changes: dict[str, Any] = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
+    state = TaskState.SCHEDULED if due_at > tx.now_us else TaskState.READY
+    if error is not None:
+        changes |= {"error": error_json(error.code, error.message, error.details), "error_code": error.code}
+        data["error_code"] = error.code
+        ledger.move(row, state, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
+        return
+    # By default, the ledger puts a SCHEDULED task in BACK_OFF, the lane of retries, which an operator may run early.
+    # That suits a snoozed task. A task in any other wait would only wait again if it ran early, so it gets OPEN.
+    if is_snoozed:
+        data["snoozed"] = True
+    elif state is TaskState.SCHEDULED:
+        changes["lane"] = Lane.OPEN.value
+    ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
+
+
+def _event_data(row: TaskRow, wait: Wait) -> dict[str, Any]:
+    data: dict[str, Any] = {"attempt": row.attempts}
+    if wait.until is not None:
+        data["until"] = format_rfc3339(wait.until)
+    if wait.signals:
+        data["signals"] = list(wait.signals)
+    if wait.children:
+        data["children"] = True
+    return data
+
+
+def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
+    """Returns when each of the postponed or throttled tasks among `rows` was due, by ID.
+
+    Their place in the dispatch order and their time in the queue count from then.
+    """
+    resuming = {row.task_id: row for row in rows if row.state is TaskState.SCHEDULED and row.attempts}
+    if not resuming:
+        return {}
+    ids = list(resuming)
+    sql = f"SELECT task_id, attempt, until FROM orbit_wait WHERE task_id IN ({dialect.placeholders(ids)})"
+    return {
+        task_id: until
+        for task_id, attempt, until in tx.rows(sql, ids)
+        if until is not None and attempt == resuming[task_id].attempts and until < resuming[task_id].available_at
+    }
+
+
+def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
+    started_at = row.started_at or tx.now_us
+    if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + _LONGEST_INTERVAL_US:
+        return due_at
+    sql = "SELECT COALESCE(MAX(attempt), 0) FROM orbit_step WHERE task_id = %s AND state IN ('DONE', 'SIGNAL')"
+    ((last_progress,),) = tx.rows(sql, [row.task_id])
+    return max(due_at, started_at + restart_interval_us(row.attempts - int(last_progress)))
+
+
+def restart_interval_us(idle_restarts: int) -> int:
+    excess = idle_restarts - IDLE_RESTARTS_FREE
+    if excess <= 0:
+        return 0
+    doublings = min(excess - 1, 10)
+    return min(_FIRST_INTERVAL_US << doublings, _LONGEST_INTERVAL_US)
+
+
+def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
+    if not wait.signals or row.steps == Steps.NONE:
+        return False
+    names = [SIGNAL_PREFIX + name for name in wait.signals]
+    sql = f"SELECT 1 FROM orbit_step WHERE task_id = %s AND name IN ({dialect.placeholders(names)}) LIMIT 1"
+    return tx.row(sql, [row.task_id, *names]) is not None
+
+
+def wake(ledger: Ledger, row: TaskRow) -> None:
+    ledger.move(row, TaskState.READY, changes={"available_at": ledger.tx.now_us})
+
+
+def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
+    """Makes a locked task that waits for its children resume by `until`, and no longer when they end."""
+    wait = current(row) if row.attempts else None
+    if wait is not None and wait.child_id is not None:
+        ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])
+        ledger.note(row, changes={"available_at": min(row.available_at, until)})
+
+
+def current(row: TaskRow) -> models.Wait | None:
+    """Returns the wait that a locked task is in, if any. A retry or a snooze, in the lane BACK_OFF, is not a wait."""
+    if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
+        return None
+    return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()
+
+
+def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:
+    """Returns the newest unfinished child whose ID is at most `up_to`.
+
+    Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
+    next search can start here. The replay of a child has a newer ID, and becomes the watched child.
+    """
+    join = tx.dialect.ordered_join
+    found = tx.row(
+        f"SELECT c.child_id FROM orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
+        " WHERE c.parent_id = %s AND c.child_id <= %s AND t.finished_at IS NULL ORDER BY c.child_id DESC LIMIT 1",
+        [parent_id, up_to],
+    )
+    return None if found is None else str(found[0])

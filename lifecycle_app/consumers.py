@@ -6,15 +6,14 @@ from functools import partial
 from typing import Any
 
 from lifecycle_app.domain import storage_nodes
-from lifecycle_app.node_gateway.connection import NodeConnection
-from lifecycle_app.node_gateway.gateway import TOO_MANY, NodeGateway
+from lifecycle_app.node_gateway.gateway import TOO_MANY, NodeConnection, NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
 from tasks_app import limits
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import PermissionDenied, Unauthenticated
 from tasks_app.runtime.threads import PoolSaturated
-from tasks_app.wire import handshakes
+from tasks_app.wire import headers
 
 CLOSE_NORMAL = 1000
 _REASON_BYTES_MAX = 123
@@ -81,9 +80,9 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
 
 
 async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
-    if handshakes.has_foreign_origin(scope):
+    if headers.has_foreign_origin(scope):
         raise _Refused(CloseReason.FORBIDDEN, "connections from browsers are not allowed")
-    if not (token := handshakes.bearer_token(scope)):
+    if not (token := headers.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
         # The pool gives each key a share of its threads. With the bare token as the key, a client could send an

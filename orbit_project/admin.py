@@ -14,7 +14,7 @@ from django_otp.plugins.otp_totp.models import TOTPDevice
 from unfold.admin import ModelAdmin
 from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
-from tasks_app.admin.access.tenant_scope import application_ids
+from tasks_app.admin.access import application_ids
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import FairnessKey

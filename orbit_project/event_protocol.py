@@ -7,7 +7,7 @@ from lifecycle_app.limits import GID_MAX, GID_MIN
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import RELEASED, DisplayStatus
 from tasks_app.api.description.schema_components import COMPONENTS
-from tasks_app.api.requests.feed_cursors import AFTER_DESCRIPTION
+from tasks_app.api.requests.cursors import AFTER_DESCRIPTION
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import (
     BOOLEAN,

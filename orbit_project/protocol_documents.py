@@ -11,7 +11,7 @@ from django.views.decorators.http import condition
 
 from lifecycle_app.node_protocol.schema import node_asyncapi
 from orbit_project.event_protocol import events_asyncapi
-from tasks_app.api.responses.errors import safe_only
+from tasks_app.api.responses.envelope import safe_only
 from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
 

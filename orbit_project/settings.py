@@ -7,8 +7,7 @@ from pathlib import Path
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.databases import database_settings, driver_problem
-from orbit_project.config.logs import logging_settings
-from orbit_project.config.traces import is_tracing_enabled
+from orbit_project.config.logs import is_tracing_enabled, logging_settings
 from orbit_project.operators_site.layout import UNFOLD as UNFOLD
 from tasks_app import limits
 
@@ -61,7 +60,7 @@ if IS_CHECKOUT and (BASE_DIR / "tools").is_dir() and BASE_DIR in [Path(entry).re
 MIDDLEWARE = [
     "tasks_app.api.middleware.RequestContextMiddleware",
     "orbit_project.operators_site.prefix.PrefixMiddleware",
-    "orbit_project.operators_site.headers.PageHeadersMiddleware",
+    "orbit_project.operators_site.middleware.PageHeadersMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",
     "orbit_project.operators_site.middleware.PageSessionMiddleware",
@@ -148,11 +147,11 @@ COOKIE_PREFIX = "orbit_node_"  # keeps the cookies apart from those of another D
 SESSION_COOKIE_NAME = f"{COOKIE_PREFIX}sessionid"
 CSRF_COOKIE_NAME = f"{COOKIE_PREFIX}csrftoken"
 LANGUAGE_COOKIE_NAME = f"{COOKIE_PREFIX}django_language"
-MESSAGE_STORAGE = "orbit_project.operators_site.cookies.MessageStorage"
+MESSAGE_STORAGE = "orbit_project.operators_site.prefix.MessageStorage"
 SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = LANGUAGE_COOKIE_SECURE = not DEBUG
 SESSION_COOKIE_HTTPONLY = CSRF_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = CSRF_COOKIE_SAMESITE = "Lax"
-CSRF_FAILURE_VIEW = "orbit_project.operators_site.csrf.csrf_failure"
+CSRF_FAILURE_VIEW = "orbit_project.operators_site.middleware.csrf_failure"
 SECURE_CONTENT_TYPE_NOSNIFF = True
 SECURE_REFERRER_POLICY = "same-origin"
 SECURE_CROSS_ORIGIN_OPENER_POLICY = "same-origin"
@@ -173,7 +172,7 @@ AUTHENTICATION_BACKENDS = ["axes.backends.AxesStandaloneBackend", "django.contri
 AXES_FAILURE_LIMIT = 5
 AXES_COOLOFF_TIME = timedelta(minutes=10)
 AXES_LOCKOUT_PARAMETERS = [["username", "ip_address"]]
-AXES_CLIENT_IP_CALLABLE = "orbit_project.operators_site.lockout.client_address"
+AXES_CLIENT_IP_CALLABLE = "orbit_project.operators_site.logins.client_address"
 AXES_RESET_ON_SUCCESS = True
 AXES_HTTP_RESPONSE_CODE = 429
 AXES_ENABLE_ADMIN = False  # its admin pages allow editing; Orbit's own are read-only

@@ -9,7 +9,7 @@ import gc
 from django.core.management import BaseCommand, CommandError, ManagementUtility
 from django.db import InterfaceError, OperationalError
 
-from tasks_app.contract.command_errors import database_errors_in_one_line
+from tasks_app.contract.driver_errors import database_errors_in_one_line
 
 GC_THRESHOLD = 10_000  # With the default, migrations spend much of their time in the collector.
 

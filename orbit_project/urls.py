@@ -5,7 +5,7 @@ from django.urls import path
 from django.views.generic import RedirectView
 
 from lifecycle_app.api import urls as lifecycle_api
-from orbit_project.operators_site.one_time_login import one_time_login
+from orbit_project.operators_site.logins import one_time_login
 from orbit_project.operators_site.prefix import set_language
 from orbit_project.protocol_documents import (
     events_asyncapi_document,
@@ -32,7 +32,7 @@ urlpatterns = [
     *tasks_api.unknown,  # last, so that unknown paths under /v1 get the JSON envelope
 ]
 
-handler400 = "tasks_app.api.responses.errors.bad_request"
-handler403 = "tasks_app.api.responses.errors.permission_denied"
-handler404 = "tasks_app.api.responses.errors.page_not_found"
-handler500 = "tasks_app.api.responses.errors.server_error"
+handler400 = "tasks_app.api.responses.envelope.bad_request"
+handler403 = "tasks_app.api.responses.envelope.permission_denied"
+handler404 = "tasks_app.api.responses.envelope.page_not_found"
+handler500 = "tasks_app.api.responses.envelope.server_error"

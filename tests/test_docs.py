@@ -14,7 +14,7 @@ import yaml
 from jsonschema import Draft202012Validator
 
 from orbit_project.config.configuration import BY_NAME, load
-from tasks_app.api.responses.errors import STATUS
+from tasks_app.api.responses.envelope import STATUS
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT, bootstrap
 from workers_app.protocol.closing import CloseCode

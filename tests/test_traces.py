@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orbit_project.config.traces import is_tracing_enabled, start_tracing_if_enabled
+from orbit_project.config.logs import is_tracing_enabled, start_tracing_if_enabled
 from tasks_app.contract.version import VERSION
 from tasks_app.observability import tracing
 from tests.support.api import Api, task_request
@@ -152,7 +152,7 @@ def test_without_the_variables_nothing_of_opentelemetry_is_imported():
         "import sys, os; os.environ['DJANGO_SETTINGS_MODULE'] = 'orbit_project.settings';"
         "import django; django.setup();"
         "import orbit_project.urls, orbit_project.serving.roles, orbit_sdk.worker.runtime;"
-        "from orbit_project.config.traces import start_tracing_if_enabled; start_tracing_if_enabled();"
+        "from orbit_project.config.logs import start_tracing_if_enabled; start_tracing_if_enabled();"
         "sys.exit(any(name.split('.')[0] == 'opentelemetry' for name in sys.modules))"
     )
     assert run_python("-c", program, env={"ORBIT_DEBUG": "1"}, cwd=ROOT, timeout=60).returncode == 0

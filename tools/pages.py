@@ -82,7 +82,7 @@ def _endpoints() -> str:
 
 
 def _errors() -> str:
-    from tasks_app.api.responses.errors import STATUS
+    from tasks_app.api.responses.envelope import STATUS
     from tasks_app.api.views.docs_views import ERROR_GUIDE
 
     rows = [[f"`{code}`", str(STATUS[code]), meaning, advice] for code, (meaning, advice) in ERROR_GUIDE.items()]

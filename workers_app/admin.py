@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 from unfold.contrib.filters.admin import DropdownFilter
 
-from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard.index import add_tile
 from tasks_app.admin.display import calls, columns
@@ -27,7 +27,7 @@ from tasks_app.contract import celery_calls
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
-from tasks_app.domain.unknown.incidents import unknown_tasks
+from tasks_app.domain.unknown import unknown_tasks
 from tasks_app.domain.workflows.children import FLOW_HANDLER
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task

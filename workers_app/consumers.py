@@ -13,7 +13,7 @@ from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import Unauthenticated
 from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.states import Action
-from tasks_app.wire import handshakes
+from tasks_app.wire import headers
 from workers_app.connections.connection import WorkerConnection
 from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
@@ -47,7 +47,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         address = (self.scope.get("client") or ("", 0))[0]
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
-            self._connection.opened(api_refusal=handshakes.host_refusal(self.scope))
+            self._connection.opened(api_refusal=headers.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
             self._connection.end(CloseCode.NODE_FULL, reason)
@@ -89,10 +89,10 @@ class WorkerConsumer(AsyncWebsocketConsumer):
 
     async def _admit(self) -> Principal:
         """Checks the handshake in the same order as the HTTP API."""
-        if handshakes.has_foreign_origin(self.scope):
+        if headers.has_foreign_origin(self.scope):
             reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
             raise _Refused(REFUSED_ACTION, reason)
-        if not (token := handshakes.bearer_token(self.scope)):
+        if not (token := headers.bearer_token(self.scope)):
             raise _Refused(REFUSED_TOKEN, "a bearer token is required")
         try:
             # The application is not known yet, so the threads are shared fairly among tokens.

@@ -15,7 +15,7 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.domain.core.claims import index_bookmarks
 from tasks_app.domain.core.submission import immediate_claim
-from tasks_app.domain.inquiries import undeclared
+from tasks_app.domain.inquiries import asking
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
@@ -380,7 +380,7 @@ class WorkersHub:
         subjects = undeclared_subjects(report.due_inquiries, [session.inquiries for session in self._sessions()])
         self._just_closed_inquiries = bool(subjects)
         if subjects:
-            await self.watch_pool.run(lambda: undeclared.close_some(subjects))
+            await self.watch_pool.run(lambda: asking.close_undeclared(subjects))
 
 
 async def _apply_report(connection: WorkerConnection, report: session_checks.WatchReport) -> None:

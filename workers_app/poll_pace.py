@@ -16,7 +16,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from tasks_app.runtime.announcements import SILENCE_SECONDS
+from tasks_app.runtime.hints import SILENCE_SECONDS
 
 # Polling must outlast the sender's silence after a notification, and the look back for events that committed late.
 ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS

@@ -15,7 +15,7 @@ from django.urls import reverse
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display import key_links
 from tasks_app.admin.forms.actions import operator_of_request
-from tasks_app.domain.core.records.submitted_keys import idempotency_keys
+from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.reports import keys
 from tasks_app.models import Application, Child, Queue, Task
 from tasks_app.states import TaskState

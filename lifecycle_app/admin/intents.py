@@ -9,9 +9,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
-from lifecycle_app.admin.decisions import DECISION_ACTIONS, node_name
-from lifecycle_app.admin.deletion import RETRY_DELETION
-from lifecycle_app.admin.evidence import line
+from lifecycle_app.admin.decisions import DECISION_ACTIONS, RETRY_DELETION, line, node_name
 from lifecycle_app.admin.pages import status_label
 from lifecycle_app.domain.reconciliation import Right as LifecycleRight
 from lifecycle_app.domain.upkeep import unknown_intents
@@ -20,7 +18,7 @@ from lifecycle_app.limits import EVIDENCE_LOOKUPS_MAX, EVIDENCE_REPORTS_MAX
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import columns

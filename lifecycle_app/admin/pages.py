@@ -13,7 +13,7 @@ from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import offline_storage_nodes
 from lifecycle_app.statuses import TEXTS
-from tasks_app.admin.access.tenant_scope import NO_TENANT
+from tasks_app.admin.access import NO_TENANT
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import columns

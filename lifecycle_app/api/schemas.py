@@ -7,8 +7,7 @@ from lifecycle_app import limits
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.api.description.examples import YOUR_ID
-from tasks_app.api.description.openapi import Parameter, add_components
+from tasks_app.api.description.openapi import YOUR_ID, Parameter, add_components
 from tasks_app.api.description.schema_components.common import (
     Reason,
 )

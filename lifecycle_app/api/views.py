@@ -24,7 +24,7 @@ from lifecycle_app.maintenance import current_owner
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import TEXTS
-from lifecycle_app.upstream.client import configured_upstream
+from lifecycle_app.upstream import configured_upstream
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.description.schema_components.common import Empty
 from tasks_app.api.endpoints import Endpoint

@@ -26,8 +26,7 @@ from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.states import CALL_MAY_BE_OPEN, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.telemetry import logger
-from lifecycle_app.upstream.client import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal
-from lifecycle_app.upstream.concurrency import upstream_limiter
+from lifecycle_app.upstream import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal, upstream_limiter
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_transaction, violated

@@ -19,7 +19,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import Opaque, using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.instants import US_PER_MS, format_rfc3339, to_datetime
-from tasks_app.outbound.http_call import call_once
+from tasks_app.outbound import call_once
 
 # While one process sends a notification, other processes skip it for at least this long.
 _SENDING_MS = 4 * limits.NOTIFY_TIMEOUT_MS

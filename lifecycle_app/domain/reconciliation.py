@@ -21,7 +21,7 @@ from lifecycle_app.domain.transitions import OBJECT_TYPE, AuditContext
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
-from lifecycle_app.upstream.client import LookupResult, Upstream
+from lifecycle_app.upstream import LookupResult, Upstream
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction

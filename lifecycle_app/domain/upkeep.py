@@ -1,4 +1,4 @@
-"""Registers the lifecycle's tables with `orbit_check`, retention and the admin home page.
+"""Checks the rules of the lifecycle's tables, and registers them with `orbit_check`, retention and the dashboard.
 
 Retention deletes old receipts and delivered notifications, and keeps usage and all intents. Deleting a receipt is safe,
 because a repeated report has an old revision and is ignored.
@@ -7,18 +7,29 @@ because a repeated report has an old revision and is ignored.
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from django.conf import settings
-from django.db.models import Value
+from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Sum, Value
+from django.db.models.functions import Coalesce
 
 from lifecycle_app.domain import storage_nodes
-from lifecycle_app.domain.invariants import broken_rules
-from lifecycle_app.models import Notification, OperationIntent, StorageNode
-from lifecycle_app.states import IntentState
+from lifecycle_app.domain.transitions import NO_OWNER
+from lifecycle_app.models import (
+    Favorite,
+    LifecycleTask,
+    Notification,
+    OperationIntent,
+    StorageNode,
+    UsageEntry,
+    WeeklyUsage,
+)
+from lifecycle_app.states import HAS_TASK, NOT_CERTAIN, IntentState
+from lifecycle_app.statuses import DisplayStatus
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import retention
-from tasks_app.domain.queries import feed_gaps
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.reports.attention import COUNTED_MAX, AttentionSummary, Tenants, filter_by_tenants
 from tasks_app.domain.upkeep import checks, observation
 from tasks_app.domain.upkeep.checks import Finding
@@ -26,6 +37,8 @@ from tasks_app.instants import from_datetime
 from tasks_app.models import FeedEntryKind
 
 CHECK = "lifecycle"
+
+_FOUND_MAX = 100
 
 
 def register() -> None:
@@ -55,7 +68,7 @@ def _delivered_notifications() -> retention.Kind:
     def delete(tx: Tx, notification_ids: Sequence[str], cutoff: int) -> int:
         delivered = with_ids(Notification, notification_ids).filter(next_attempt_at=None)
         rows = delivered.values_list("namespace_id", Value(""), "position", "created_at")
-        feed_gaps.record_deleted(FeedEntryKind.OPERATION, map(feed_gaps.DeletedEntry._make, rows))
+        event_feed.record_deleted_entries(FeedEntryKind.OPERATION, map(event_feed.DeletedEntry._make, rows))
         return simple_rule.delete(tx, notification_ids, cutoff)
 
     return replace(simple_rule, find=full_rule.find, delete=delete)
@@ -92,3 +105,50 @@ def offline_storage_nodes(tenants: Tenants = None) -> AttentionSummary:
     offline = list(storage_nodes.offline_with_work(rows)[: COUNTED_MAX + 1])
     since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in offline]
     return AttentionSummary(len(offline), min(since, default=None), tuple(node.name for node in offline))
+
+
+def broken_rules() -> dict[str, list[str]]:
+    found = {rule: [str(name) for (name,) in query[:_FOUND_MAX]] for rule, query in rules().items()}
+    return {rule: names for rule, names in found.items() if names}
+
+
+def rules() -> dict[str, QuerySet[Any, Any]]:
+    intents = OperationIntent.objects.values_list("gid")
+    same_gid, same_week = _same("namespace_id", "gid"), _same("namespace_id", "requester", "week")
+    own_row = LifecycleTask.objects.filter(pk=OuterRef("task_id"))
+    is_deleted = Exists(intents.filter(same_gid, state=IntentState.DELETED))
+    is_metered = Exists(UsageEntry.objects.filter(_same("operation_id")))
+    week_sum = UsageEntry.objects.filter(same_week).values("week").annotate(total=Sum("quantity")).values("total")
+    shows_another_state = (
+        (Q(state__in=[IntentState.RESERVED, IntentState.SUBMITTING]) ^ Q(task__status=DisplayStatus.SUBMITTING))
+        | (Q(state=IntentState.UNKNOWN) ^ Q(task__status=DisplayStatus.SUBMIT_UNKNOWN))
+        | (
+            Q(state=IntentState.DELETE_PENDING)
+            ^ Q(task__status__in=[DisplayStatus.DELETE_PENDING, DisplayStatus.DELETE_FAILED])
+        )
+    )
+    return {
+        "every intent that is not DELETED has a visible row": (
+            intents.filter(~Exists(own_row.filter(same_gid)), state__in=HAS_TASK)
+        ),
+        "a tombstone has no visible row": LifecycleTask.objects.filter(is_deleted).values_list("gid"),
+        "a tombstone has no favourites": Favorite.objects.filter(is_deleted).values_list("gid"),
+        "the status of a visible row matches the state of its intent": intents.filter(
+            Exists(own_row), shows_another_state
+        ),
+        "every operation submitted through Orbit is metered": (
+            # An adopted intent is not metered.
+            intents.filter(~is_metered, state__in=HAS_TASK - NOT_CERTAIN).exclude(owner_node_id=NO_OWNER)
+        ),
+        "no operation with an uncertain outcome is metered": intents.filter(is_metered, state__in=NOT_CERTAIN),
+        "each weekly sum equals the sum of its entries": (
+            WeeklyUsage.objects.exclude(quantity=Coalesce(Subquery(week_sum), 0)).values_list("requester")
+        ),
+        "every entry is in a weekly sum": (
+            UsageEntry.objects.exclude(Exists(WeeklyUsage.objects.filter(same_week))).values_list("gid")
+        ),
+    }
+
+
+def _same(*columns: str) -> Q:
+    return Q(**{column: OuterRef(column) for column in columns})

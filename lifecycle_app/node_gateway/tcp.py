@@ -5,8 +5,7 @@ import contextlib
 import socket
 
 from lifecycle_app.limits import UNSENT_BYTES_MAX, UNSENT_SECONDS_MAX
-from lifecycle_app.node_gateway.connection import NodeConnection
-from lifecycle_app.node_gateway.gateway import NodeGateway
+from lifecycle_app.node_gateway.gateway import NodeConnection, NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrderViolation
 

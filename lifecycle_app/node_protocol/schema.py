@@ -7,7 +7,7 @@ from typing import Final
 
 from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages as codec
-from lifecycle_app.node_protocol.frames import FrameType
+from lifecycle_app.node_protocol.messages import FrameType
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import AckResult, CommandAction
 from lifecycle_app.statuses import DISPLAY_STATUSES, TEXTS, NodeStatus

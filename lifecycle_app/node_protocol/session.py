@@ -13,8 +13,16 @@ from enum import Enum, auto
 
 from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import FrameDecoder, FrameRefused, FrameTooLarge, FrameType, check_whole
-from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
+from lifecycle_app.node_protocol.messages import (
+    Command,
+    FrameDecoder,
+    FrameRefused,
+    FrameTooLarge,
+    FrameType,
+    Identity,
+    TaskReport,
+    check_whole,
+)
 from lifecycle_app.states import AckResult, StorageProtocol
 
 

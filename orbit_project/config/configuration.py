@@ -13,13 +13,12 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
-from orbit_project.config import alert_values
+from orbit_project.config import setting_values
 from orbit_project.config import setting_values as values
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
-from orbit_project.config.login_keys import LOGIN_KEY_LIST, LoginKey
 from orbit_project.config.platforms import instance_name, service_links
 from orbit_project.config.setting_text import HIDDEN, InvalidValue, trimmed
-from orbit_project.config.setting_values import Address, Kind, Network, OutboxConfig
+from orbit_project.config.setting_values import LOGIN_KEY_LIST, Address, Kind, LoginKey, Network, OutboxConfig
 from tasks_app import limits
 
 PREFIX: Final = "ORBIT_"
@@ -315,23 +314,23 @@ class Configuration:
         secret=True,
     )
     site_url: str | None = _setting(
-        alert_values.SITE_URL, None, "The server's public URL, for the links in alerts and for credentials files"
+        setting_values.SITE_URL, None, "The server's public URL, for the links in alerts and for credentials files"
     )
     alert_emails: tuple[str, ...] = _setting(
-        alert_values.MAIL_ADDRESS_LIST, None, "The recipients of alerts about all tenants. Needs ORBIT_SMTP_URL"
+        setting_values.MAIL_ADDRESS_LIST, None, "The recipients of alerts about all tenants. Needs ORBIT_SMTP_URL"
     )
     alert_sender: str | None = _setting(
-        alert_values.MAIL_ADDRESS, None, "The From address of alerts", default_note="the first recipient"
+        setting_values.MAIL_ADDRESS, None, "The From address of alerts", default_note="the first recipient"
     )
-    smtp_url: alert_values.MailServer | None = _setting(
-        alert_values.MAIL_SERVER,
+    smtp_url: setting_values.MailServer | None = _setting(
+        setting_values.MAIL_SERVER,
         None,
         "The mail server for alerts. `smtps` uses TLS (default port 465). `smtp` requires STARTTLS if it has a login "
         "(587), and is otherwise unencrypted (25)",
         secret=True,
     )
     alert_webhook_url: str | None = _setting(
-        alert_values.CHAT_URL, None, "A Slack-compatible webhook that receives alerts about all tenants", secret=True
+        setting_values.CHAT_URL, None, "A Slack-compatible webhook that receives alerts about all tenants", secret=True
     )
     # What the environment set, by attribute.
     given: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False, repr=False)

@@ -20,7 +20,7 @@ def _for_accounts(request: HttpRequest) -> bool:
 
 
 def _for_all_tenants(request: HttpRequest) -> bool:
-    return import_string("tasks_app.admin.access.tenant_scope.application_ids")(request) is None
+    return import_string("tasks_app.admin.access.application_ids")(request) is None
 
 
 def _if_used(feature: str) -> Callable[[HttpRequest], bool]:
@@ -159,7 +159,7 @@ UNFOLD: dict[str, Any] = {
     "SHOW_HISTORY": False,  # changes are recorded in Orbit's audit log, not in Django's
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
-    "LOGIN": {"form": "orbit_project.operators_site.login_form.LoginForm"},
+    "LOGIN": {"form": "orbit_project.operators_site.logins.LoginForm"},
     "DASHBOARD_CALLBACK": "tasks_app.admin.dashboard.index.dashboard",
     "STYLES": [
         lambda request: static("orbit/admin.css"),

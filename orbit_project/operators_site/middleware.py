@@ -1,20 +1,46 @@
-"""Middleware that only pages need: sessions, languages, users and messages.
+"""Middleware for pages: sessions, languages, users, messages, security headers and CSRF failures.
 
-An API request carries its credential in a header and needs none of them. Skipping them saves much of Django's overhead
-per request. The admin's system checks require Django's own middleware classes, and accept these subclasses instead.
+An API request carries its credential in a header and needs no session, language, user or messages. Skipping those saves
+much of Django's overhead per request. The admin's system checks require Django's own middleware classes, and accept
+these subclasses instead.
+
+There are three content security policies. JSON responses may load nothing. Pages may load only files from this node.
+The admin site also allows what its theme requires: `'unsafe-eval'` for script expressions, and inline style attributes.
+Inline scripts are never allowed.
 """
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
+import structlog
 from django.contrib.auth.middleware import AuthenticationMiddleware
 from django.contrib.messages.middleware import MessageMiddleware
 from django.contrib.sessions.middleware import SessionMiddleware
-from django.http import HttpRequest, HttpResponseBase
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.middleware.locale import LocaleMiddleware
 from django.utils.deprecation import MiddlewareMixin
+from django.views.csrf import csrf_failure as django_csrf_failure
 
 API_PREFIX: Final = "/v1/"
+
+NONE, SELF, UNSAFE_EVAL, UNSAFE_INLINE = "'none'", "'self'", "'unsafe-eval'", "'unsafe-inline'"
+_PAGES: Final = {
+    "default-src": [SELF],
+    "img-src": [SELF, "data:"],
+    "object-src": [NONE],
+    "base-uri": [SELF],
+    "form-action": [SELF],
+    "frame-ancestors": [NONE],
+}
+# The first path prefix that matches applies.
+POLICIES: Final = {
+    "/v1/": {"default-src": [NONE], "frame-ancestors": [NONE]},
+    "/admin/": {**_PAGES, "script-src": [SELF, UNSAFE_EVAL], "style-src": [SELF, UNSAFE_INLINE]},
+    "/": _PAGES,
+}
+PERMISSIONS: Final = "camera=(), geolocation=(), microphone=(), payment=(), usb=()"
+
+_log = structlog.get_logger("orbit.admin")
 
 
 class _PagesOnly(MiddlewareMixin):
@@ -38,3 +64,33 @@ class PageAuthenticationMiddleware(_PagesOnly, AuthenticationMiddleware):
 
 class PageMessageMiddleware(_PagesOnly, MessageMiddleware):
     """One-time messages on pages."""
+
+
+class PageHeadersMiddleware:
+    """Adds Content-Security-Policy and Permissions-Policy. They are built once, because every response needs them."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
+        self._get_response = get_response
+        self._policies = [
+            (prefix, "; ".join(" ".join((directive, *sources)) for directive, sources in policy.items()))
+            for prefix, policy in POLICIES.items()
+        ]
+
+    def __call__(self, request: HttpRequest) -> HttpResponse:
+        response = self._get_response(request)
+        for prefix, policy in self._policies:
+            if request.path_info.startswith(prefix):
+                response.setdefault("Content-Security-Policy", policy)
+                break
+        response.setdefault("Permissions-Policy", PERMISSIONS)
+        return response
+
+
+def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
+    if not request.is_secure() and request.headers.get("Origin") == f"https://{request.get_host()}":
+        _log.warning(
+            "a form was sent over HTTPS, but the node sees HTTP: "
+            "list the proxy in ORBIT_TRUSTED_PROXIES, and make it set X-Forwarded-Proto",
+            peer=request.META.get("REMOTE_ADDR"),
+        )
+    return django_csrf_failure(request, reason)

@@ -1,20 +1,33 @@
-"""Serves the site under a path prefix, such as `/orbit`.
+"""Serves the site under a path prefix, such as `/orbit`, with cookies apart from those of the site around it.
 
 The prefix belongs to the request, because one node can serve direct visitors and several proxies at once. URLs must
 therefore come from `reverse()` or `static()` during the request, and may be kept only in Django's cache, whose
 keys include the prefix (`cache_key`).
+
+Only distinct names can separate the cookies, because a browser ignores the port and sends the other site's `sessionid`
+to every path. A direct visitor uses the names in the settings (`orbit_node_sessionid`), a visitor behind a proxy's
+prefix uses `orbit_sessionid`, and a project that forwards requests uses Django's own (`sessionid`).
 """
 
 from collections.abc import Callable
+from http.cookies import SimpleCookie
+from typing import Final
 from urllib.parse import quote
 
+from django.conf import settings
+from django.contrib.messages.storage.cookie import CookieStorage
+from django.contrib.messages.storage.fallback import FallbackStorage
+from django.contrib.messages.storage.session import SessionStorage
 from django.contrib.staticfiles.storage import StaticFilesStorage
 from django.http import HttpRequest, HttpResponse
 from django.urls import get_script_prefix, set_script_prefix
 from django.utils.cache import patch_vary_headers
 from django.views import i18n
 
-from orbit_project.operators_site.cookies import with_own_cookies
+from tasks_app.contract import logins
+
+# A browser sends the cookies of a direct visit to paths under a proxy's prefix too, so those paths need other names.
+_PROXIED_NAME_PREFIX: Final = "orbit_"
 
 
 def apply_prefix(request: HttpRequest, prefix: str) -> None:
@@ -71,3 +84,33 @@ class PrefixedStaticStorage(StaticFilesStorage):
 
     def url(self, name: str | None) -> str:
         return quote(get_script_prefix().rstrip("/")) + super().url(name)
+
+
+def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], HttpResponse], prefix: str) -> HttpResponse:
+    is_forwarded = request.path_info.startswith("/admin/") and logins.HEADER in request.headers
+    if not (is_forwarded or prefix):
+        return respond(request)
+    own_name_prefix = settings.COOKIE_PREFIX
+    client_name_prefix = "" if is_forwarded else _PROXIED_NAME_PREFIX
+    request.COOKIES = {
+        own_name_prefix + name.removeprefix(client_name_prefix): value
+        for name, value in request.COOKIES.items()
+        if name.startswith(client_name_prefix)
+    }
+    response = respond(request)
+    cookies, response.cookies = response.cookies, SimpleCookie()
+    for name, cookie in cookies.items():
+        cookie.set(client_name_prefix + name.removeprefix(own_name_prefix), cookie.value, cookie.coded_value)
+        cookie["path"] = quote(prefix) + cookie["path"]
+        response.cookies[cookie.key] = cookie
+    return response
+
+
+class _MessageCookie(CookieStorage):
+    cookie_name = f"{settings.COOKIE_PREFIX}messages"
+
+
+class MessageStorage(FallbackStorage):
+    """Django's message storage with Orbit's cookie name, for which Django has no setting."""
+
+    storage_classes = (_MessageCookie, SessionStorage)

@@ -16,9 +16,9 @@ from django.shortcuts import redirect
 from django.utils import timezone
 
 from orbit_project.operators_site.prefix import apply_prefix
-from tasks_app.admin.access.project_user import ProjectUser
+from tasks_app.admin.access import ProjectUser
 from tasks_app.contract import logins
-from tasks_app.domain.operators import project_users
+from tasks_app.domain.operators import rights
 
 _ACCOUNT_VIEWS: Final = ("logout", "password_change", "password_change_done", "one-time-login")
 
@@ -61,7 +61,7 @@ def _authenticate(request: HttpRequest) -> logins.Login:
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
     login, key = logins.verify(request.headers[logins.HEADER], received, application_by_key)
-    operator = project_users.admit(application_by_key[key], login)
+    operator = rights.admit_project_user(application_by_key[key], login)
     vars(request)["user"] = ProjectUser(operator)  # The type stubs allow only Django's own users as `request.user`.
     apply_prefix(request, login.prefix)
     # Django's CSRF check compares the Origin header with the server's origin, but the browser sees only the project's.

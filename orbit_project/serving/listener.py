@@ -23,8 +23,8 @@ from tasks_app.databases.pool import LISTENER_KEY, borrow_for
 from tasks_app.databases.transactions import DATABASE
 from tasks_app.domain.limits.count_parts import NODE_SILENCE_SECONDS_MAX
 from tasks_app.observability import telemetry
-from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.first_start import first_start
+from tasks_app.runtime.hints import announcer
 from workers_app.poll_pace import PollPace
 
 PROBE_SECONDS: Final = 3.0

@@ -20,11 +20,10 @@ from typing import Protocol
 
 from orbit_project.config.configuration import Configuration
 from orbit_project.serving import telemetry
-from orbit_project.serving.admission.callers import Callers
-from orbit_project.serving.admission.throttle import Throttle
+from orbit_project.serving.admission import Callers, Throttle
 from orbit_project.serving.front.long_polls import Key, LongPolls, Wait
 from orbit_project.serving.front.router import HttpFront
-from orbit_project.serving.processes.handover import Receiver
+from orbit_project.serving.processes.supervisor import Receiver
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
 from orbit_project.serving.sockets.daphne_server import AsgiApplication, OrbitServer
 from orbit_project.serving.sockets.event_loop import SOCKETS

@@ -13,7 +13,7 @@ from lifecycle_app.limits import NODE_CONNECTIONS_MAX, NODE_MESSAGE_BYTES_MAX
 from lifecycle_app.node_part import LifecyclePart
 from orbit_project.event_protocol import EVENTS_PATH
 from orbit_project.serving import server_limits
-from orbit_project.serving.admission.throttle import Throttle
+from orbit_project.serving.admission import Throttle
 from orbit_project.serving.front.long_poll_changes import changed
 from orbit_project.serving.listener import Listener, should_listen
 from orbit_project.serving.maintenance import (

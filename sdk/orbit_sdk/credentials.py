@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Self, cast
 from urllib.parse import urlsplit
 
-from orbit_sdk.encoding.json_files import parse_document
-from orbit_sdk.encoding.jsoncodec import InvalidJson
+from orbit_sdk.encoding.jsoncodec import InvalidJson, parse_document
 from orbit_sdk.encoding.names import Id, is_id
 from orbit_sdk.encoding.redaction import HiddenFrames, Secret
 from orbit_sdk.encoding.typed_json import Model, ReadBy, TypeMismatch, read

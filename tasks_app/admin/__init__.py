@@ -12,5 +12,5 @@ Pages are read-only. Every change is an *action*, usually on one object, its *ta
 
 from tasks_app.admin import audit, pages
 from tasks_app.admin.plans import plan_admin
-from tasks_app.admin.tasks import dead_letters, task_admin
+from tasks_app.admin.tasks import task_admin
 from tasks_app.admin.tenants import applications, credentials, handlers, key_admin, namespaces, queues, webhooks

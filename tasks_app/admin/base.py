@@ -21,7 +21,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
-from tasks_app.admin.access.tenant_scope import application_ids, filter_by_tenant, has_one_namespace
+from tasks_app.admin.access import application_ids, filter_by_tenant, has_one_namespace
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import error_messages
 from tasks_app.admin.display.columns import EMPTY, keep_last_day_in_utc

@@ -8,7 +8,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import models
-from tasks_app.admin.access.tenant_scope import NO_TENANT
+from tasks_app.admin.access import NO_TENANT
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display import calls, columns
 from tasks_app.admin.forms.actions import AdminActions

@@ -14,7 +14,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import REGISTRY, Collector, CollectorRegistry
 
-from tasks_app.api.responses.errors import STATUS
+from tasks_app.api.responses.envelope import STATUS
 from tasks_app.contract.version import VERSION
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import DATABASE

@@ -7,10 +7,10 @@ from django.core.exceptions import DisallowedHost
 from django.http import HttpRequest, HttpResponse
 
 from tasks_app.api.requests.context import context_of, header_once, log_fields
-from tasks_app.api.responses.errors import is_api, refusal_response
+from tasks_app.api.responses.envelope import is_api, refusal_response
 from tasks_app.errors import InvalidArgument
 from tasks_app.observability import tracing
-from tasks_app.wire import hosts
+from tasks_app.wire import headers
 
 
 class RequestContextMiddleware:
@@ -47,8 +47,8 @@ class RequestContextMiddleware:
             try:
                 request.get_host()
             except DisallowedHost:
-                original_host = request.headers.get(hosts.HEADER, "")
-                if not hosts.is_allowed(original_host):
-                    return refusal_response(request, InvalidArgument(hosts.REFUSAL))
+                original_host = request.headers.get(headers.HOST_HEADER, "")
+                if not headers.is_allowed_host(original_host):
+                    return refusal_response(request, InvalidArgument(headers.HOST_REFUSAL))
                 request.META["HTTP_HOST"] = original_host
         return self._get_response(request)

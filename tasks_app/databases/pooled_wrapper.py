@@ -1,14 +1,22 @@
-"""Makes a Django database backend borrow a connection for each transaction or standalone statement.
+"""Makes a Django database backend borrow a connection for each transaction or statement, and replace lost ones.
 
 With a pool, a thread's `DatabaseWrapper` has a connection only during a *use*: a statement, a transaction or a
 `borrowed()` block. Uses nest, and the outermost one takes the loan. A thread therefore never holds two connections, so
 threads cannot deadlock on the pool.
+
+Cursors read all results at once. A driver's cursor that outlived its statement or transaction would use a connection
+that another thread has borrowed.
+
+An idle connection is pinged before its next use. Pinging before every use would cost a round trip, and never pinging
+would fail the first caller after an idle timeout.
 """
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, ClassVar, cast
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from itertools import islice
+from typing import Any, ClassVar, NamedTuple, Self, cast
 
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -17,10 +25,13 @@ from django.dispatch import Signal
 
 from tasks_app.contract.driver_errors import refuses_login
 from tasks_app.databases.pool import POOL_SETTING, ConnectionPool, Loan, Session, borrower
-from tasks_app.databases.pooled_cursor import PooledCursor
 from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS
 
 login_refused = Signal()
+
+Row = tuple[Any, ...]
+
+IDLE_SECONDS_BEFORE_PING = 3.0
 
 
 class PooledWrapper(BaseDatabaseWrapper):
@@ -164,3 +175,103 @@ class PooledWrapper(BaseDatabaseWrapper):
         session = Session(attributes, self.connection.close)
         self.connection = None
         return session
+
+
+class _Result(NamedTuple):
+    rows: Iterator[Row] = iter(())
+    rowcount: int = -1
+    description: Sequence[Sequence[object]] | None = None
+    lastrowid: int | None = None
+
+
+class PooledCursor:
+    """A DB-API cursor that borrows a connection for each `execute`.
+
+    `no_rows` is what the driver's `fetchmany()` returns after the last row. Django reads until it gets that value.
+    """
+
+    def __init__(
+        self,
+        borrow_cursor: Callable[[], AbstractContextManager[CursorWrapper]],
+        *,
+        has_result_sets: bool,
+        no_rows: Sequence[Row],
+    ) -> None:
+        self._borrow_cursor = borrow_cursor
+        self._has_result_sets = has_result_sets
+        self._no_rows = no_rows
+        self._make_current(_Result())
+        self._later_results: deque[_Result] = deque()
+
+    def execute(self, sql: str, params: Sequence[Any] | None = None) -> Self:
+        return self._run(lambda cursor: cursor.execute(sql, params))
+
+    def executemany(self, sql: str, param_list: Sequence[Sequence[Any]]) -> Self:
+        return self._run(lambda cursor: cursor.executemany(sql, param_list))
+
+    def _run(self, send: Callable[[CursorWrapper], object]) -> Self:
+        self.close()
+        with self._borrow_cursor() as cursor:
+            send(cursor)
+            results = deque([_read(cursor)])
+            while self._has_result_sets and cursor.nextset():
+                results.append(_read(cursor))
+        self._make_current(results.popleft())
+        self._later_results = results
+        return self
+
+    def _make_current(self, result: _Result) -> None:
+        self._rows, self.rowcount, self.description, self.lastrowid = result
+
+    def nextset(self) -> bool | None:
+        if not self._later_results:
+            return None
+        self._make_current(self._later_results.popleft())
+        return True
+
+    def fetchone(self) -> Row | None:
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int = 1) -> Sequence[Row]:
+        return list(islice(self._rows, size)) or self._no_rows
+
+    def fetchall(self) -> list[Row]:
+        return list(self._rows)
+
+    def close(self) -> None:
+        self._rows = iter(())
+        self._later_results.clear()
+
+    def __iter__(self) -> Iterator[Row]:
+        return self._rows
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def _read(cursor: CursorWrapper) -> _Result:
+    description = cursor.description
+    rows = () if description is None else cursor.fetchall()
+    return _Result(iter(rows), cursor.rowcount, description, getattr(cursor, "lastrowid", None))
+
+
+class PingingWrapper(PooledWrapper):
+    _used_at = 0.0
+
+    def get_autocommit(self) -> bool:
+        """Returns the mode without a ping, so that a request that needs no database does not wait during an outage."""
+        if self.connection is None:
+            self.ensure_connection()
+        return bool(self.autocommit)
+
+    def ensure_connection(self) -> None:
+        now = time.monotonic()
+        if self.connection is not None and not self.in_atomic_block:
+            needs_ping = now - self._used_at > IDLE_SECONDS_BEFORE_PING
+            if self.is_lost or (needs_ping and not self.is_usable()):
+                self.close()
+        self._used_at = now
+        super().ensure_connection()

@@ -36,10 +36,10 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel, clock_correction
 from tasks_app.domain.controls import relayed_cancels
 from tasks_app.domain.core.records import references
-from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission import submission
 from tasks_app.domain.core.submission.outbox_requests import plan_task_of, read_stored_task
 from tasks_app.domain.core.submission.values import Submission
-from tasks_app.domain.plans import editing, positions
+from tasks_app.domain.plans import editing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import signals
@@ -55,9 +55,9 @@ from tasks_app.errors import (
 from tasks_app.models import Task
 from tasks_app.rules.submission_request import check_idempotency_key, digest
 from tasks_app.states import Action
+from tasks_app.wire.headers import read_traceparent
 from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.strict_json import JsonNode, parse_document
-from tasks_app.wire.trace_context import read_traceparent
 
 BODY_DEPTH_MAX: Final = limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS
 _Number = Annotated[int, between(0, 10**18)]  # a position or a time, whose sums must fit into 64 bits
@@ -172,11 +172,13 @@ class Delivery:
 
     def _accept(self, calls: Sequence[Submission]) -> list[Answer]:
         answers = []
-        for call, result in zip(calls, batches.accept_all(self.principal, calls, is_over=self.is_over), strict=True):
+        for call, result in zip(calls, submission.accept_all(self.principal, calls, is_over=self.is_over), strict=True):
             if result.receipt is not None:
                 answers.append(Answer(Status.DONE, result.receipt.task_id))
             elif result.error is None:
-                answers.append(Answer(Status.UNANSWERED, code=batches.STOPPED_CODE, message=batches.STOPPED_MESSAGE))
+                answers.append(
+                    Answer(Status.UNANSWERED, code=submission.STOPPED_CODE, message=submission.STOPPED_MESSAGE)
+                )
             elif isinstance(result.error, Unauthenticated):
                 answers.append(Answer(Status.WAITING))
             elif call.canceled_by is not None and isinstance(result.error, PermissionDenied):
@@ -256,10 +258,10 @@ class Delivery:
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
         principal, task = self.principal, text_of(row.task)
         names = {row.name, *row.deleted}  # Not the reference, which equally named schedules of other tasks share.
-        require_latest = partial(positions.advance, principal.namespace_id, names, row.position_in(outbox))
+        require_latest = partial(editing.advance_position, principal.namespace_id, names, row.position_in(outbox))
         try:
             principal.require(Action.PLANS_MANAGE)
-            with suppress(positions.Overtaken):
+            with suppress(editing.Overtaken):
                 if task is None:
                     run_idempotent_transaction(require_latest)  # There may be no plan to delete yet.
                 else:

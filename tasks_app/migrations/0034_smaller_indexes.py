@@ -4,7 +4,7 @@ from django.apps.registry import Apps
 from django.db import migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from tasks_app.contract.online_indexes import OnlineIndexes
+from tasks_app.contract.schema_changes import OnlineIndexes
 
 IN_ORDER = "lane, handler_ref, tier, dispatch_at, available_at, task_id"
 TO_CLAIM = f"(queue_id, state, {IN_ORDER}) WHERE dispatch_at IS NOT NULL"

@@ -9,7 +9,7 @@ from typing import Any, Final
 from django.db import migrations, transaction
 from django.db.migrations.state import ProjectState
 
-from tasks_app.contract.online_indexes import LOCK_TIMEOUT_MS
+from tasks_app.contract.schema_changes import LOCK_TIMEOUT_MS
 
 logger = logging.getLogger(__name__)
 

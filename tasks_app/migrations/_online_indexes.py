@@ -5,7 +5,7 @@ from typing import Any
 from django.db import migrations
 from django.db.migrations.state import ProjectState
 
-from tasks_app.contract.online_indexes import OnlineIndexes
+from tasks_app.contract.schema_changes import OnlineIndexes
 from tasks_app.databases.postgresql.schema_indexes import CONDITIONS
 
 

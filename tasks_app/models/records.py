@@ -1,4 +1,4 @@
-"""Models of what is stored alongside a task: idempotency records, events, audit entries."""
+"""Models of what is stored alongside a task: idempotency records, events, audit entries and logs."""
 
 from django.db import models
 from django.db.models import Q
@@ -193,3 +193,17 @@ class RetentionProgress(models.Model):
     class Meta:
         db_table = "orbit_retention_progress"
         default_permissions = ()
+
+
+class TaskLog(models.Model):
+    """The newest lines of one attempt, at most `LOG_BYTES_MAX`. Never written in a state transition's transaction."""
+
+    attempt_id = IdField(primary_key=True, db_comment="time-ordered, so that pruning can scan the primary key")
+    content = LongTextField(db_comment="the lines as the worker sent them, each ending in a line break")
+    dropped = models.IntegerField(default=0, db_comment="number of older lines dropped to stay within the size limit")
+    written_at = InstantField(db_comment="when lines were last added")
+
+    class Meta:
+        db_table = "orbit_task_log"
+        default_permissions = ()
+        constraints = [at_least("task_log_dropped_not_negative", "dropped", 0)]

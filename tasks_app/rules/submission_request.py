@@ -5,13 +5,15 @@
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
   repeated request gets its first answer however late it arrives.
+
+Each debounced call replaces its group's waiting task and restarts the wait, until `max_wait_ms` after the first.
 """
 
 import hashlib
 import json
 import re
 from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
@@ -30,10 +32,10 @@ from tasks_app.contract.decoding import text_of
 from tasks_app.contract.outbox.rows import remaining_wait_ms
 from tasks_app.contract.task_fields import CONTINUE as CONTINUE
 from tasks_app.contract.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
+from tasks_app.contract.task_fields import Debounce as Debounce
 from tasks_app.errors import InvalidArgument, OrbitError
 from tasks_app.ids import NO_ID
 from tasks_app.instants import US_PER_MS, parse_rfc3339
-from tasks_app.rules.debounce import OpenGroup, due_at
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import Policy
 from tasks_app.wire.json_fields import error_of, read_structure
@@ -227,3 +229,22 @@ def priority_range(policy: Policy) -> tuple[int, int]:
 
 
 _PRIORITY_RULES: Final = {policy: between(*priority_range(policy)) for policy in Policy}
+
+
+class OpenGroup(NamedTuple):
+    """A debounce group whose newest task has never started, so that the next submit replaces it."""
+
+    task_id: str
+    began_at: int
+    due_at: int
+
+
+def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
+    after_wait = now_us + debounce.wait_ms * US_PER_MS
+    if group is None or debounce.max_wait_ms is None:
+        return after_wait
+    latest = group.began_at + debounce.max_wait_ms * US_PER_MS
+    # The result may lie in the past. If each call made an overdue group due now, it would go to the back of the queue
+    # every time, and never run. But a call with a shorter `max_wait_ms` must not make it due earlier either.
+    earliest = min(now_us, group.due_at)
+    return max(earliest, min(after_wait, latest))

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from tasks_app.contract.exit_timer import ExitTimer
+from tasks_app.contract.stop_signals import ExitTimer
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ import pytest
 from kombu.utils import json as kombu_json
 
 from tasks_app.admin.lists import paging, search
-from tasks_app.admin.lists.argument_search import TERM_CHARACTERS_MAX
+from tasks_app.admin.lists.json_search import TERM_CHARACTERS_MAX
 from tasks_app.models import AuditEntry, Task
 from tests.admin.world import TASKS, World, text
 from tests.support.admin.bulk import confirmation

@@ -4,7 +4,7 @@ import pytest
 from django.contrib.auth.models import User
 
 from orbit_project.serving.maintenance import loops
-from tasks_app.domain.operators import bulk, bulk_runner
+from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import current_operator
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import US_PER_SECOND
@@ -45,10 +45,10 @@ def test_another_node_continues_when_the_lease_of_a_dead_one_ends(world: World, 
     with monkeypatch.context() as patched, pytest.raises(SystemExit):
         patched.setattr(bulk, "BATCH_MAX", 1)
         patched.setattr(bulk, "_store", die)
-        patched.setattr(bulk_runner, "STEP_SECONDS", 600)
-        patched.setattr(bulk_runner, "LEASE_SECONDS", 600)
-        bulk_runner.step()
-    assert not bulk_runner.step() and replays() == 1
+        patched.setattr(bulk, "STEP_SECONDS", 600)
+        patched.setattr(bulk, "LEASE_SECONDS", 600)
+        bulk.run_step()
+    assert not bulk.run_step() and replays() == 1
 
     BulkOperation.objects.update(run_at=f.now() - 60 * US_PER_SECOND)
 
@@ -66,7 +66,7 @@ def test_a_stop_during_a_step_holds_until_somebody_resumes(world: World, operato
 
     with monkeypatch.context() as patched:
         patched.setattr(bulk, "run", stopped_meanwhile)
-        bulk_runner.step()
+        bulk.run_step()
     page = text(finished(operator, address))
     assert "1 of 2 replayed" in page and "Stopped" in page
 

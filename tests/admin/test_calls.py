@@ -14,7 +14,7 @@ from kombu.utils import json as kombu_json
 from orbit_sdk.encoding.jsoncodec import MarkedDecimal, encode_text
 from orbit_sdk.encoding.typed_marks import wrapped
 from tasks_app.admin.display import calls
-from tasks_app.contract.generated_keys import new_outbox_key
+from tasks_app.contract.idempotency_keys import new_outbox_key
 from tasks_app.models import Attempt, ResourceKey
 from tests.admin.world import TASKS, World, detail, url
 from tests.support.admin.bulk import confirmation, kept

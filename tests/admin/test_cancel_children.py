@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import pytest
 from django.test import Client
 
-from tasks_app.domain.workflows import descendants
+from tasks_app.domain.workflows import children
 from tasks_app.models import Task
 from tasks_app.states import TaskState
 from tests.admin.world import World, address, detail, send, task, text
@@ -75,7 +75,7 @@ def test_children_that_were_left_running_can_be_canceled_later(family: Family, o
 
 @pytest.mark.parametrize("limit", ["EXAMINED_MAX", "QUERIES_MAX"])
 def test_a_count_that_stops_early_says_so_and_all_are_canceled(family: Family, operator: Client, monkeypatch, limit):
-    monkeypatch.setattr(descendants, limit, 1)
+    monkeypatch.setattr(children, limit, 1)
     assert "too many descendants to count" in text(operator.get(address("task.cancel", family.parent)))
 
     send(operator, "task.cancel", family.parent, children="cancel")

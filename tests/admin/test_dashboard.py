@@ -11,7 +11,7 @@ from django.core.cache import cache
 from django.test import Client
 
 from tasks_app.admin.dashboard.charts import wait_text
-from tasks_app.admin.dashboard.trend import Count, trend
+from tasks_app.admin.dashboard.overview import Count, trend
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import attention, throughput
@@ -173,7 +173,7 @@ class TestTrend:
         found = viewer.get(START, {"period": "week"}).context["trend"]
         assert (found["label"], found["minutes"]) == ("Getting worse", 30)
         assert ("Unknown outcomes", "1", "0") in found["rows"]
-        monkeypatch.setattr("tasks_app.admin.dashboard.trend.AGED_MAX", 1)
+        monkeypatch.setattr("tasks_app.admin.dashboard.overview.AGED_MAX", 1)
         assert ("Unknown outcomes", "1+", "0+") in viewer.get(START).context["trend"]["rows"]
 
 

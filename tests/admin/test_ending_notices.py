@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
-from tasks_app.domain.core.attempts import task_errors
+from tasks_app.domain.core.attempts import finishing
 from tasks_app.domain.recovery import recovery
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
@@ -58,7 +58,7 @@ def test_orbits_own_errors_are_shown_and_found_in_the_users_language(world, clie
     lost, chinese = world.half_done(), client_of("operator", language="zh-hans")
     page = text(chinese.get(TASKS, {"q": "步骤已开始"}))
     assert lost.pk in page and "步骤已开始，但结果未知" in page
-    assert set(task_errors._ERROR_MESSAGES.values()) <= set(OWN_ERRORS)
+    assert set(finishing._ERROR_MESSAGES.values()) <= set(OWN_ERRORS)
 
 
 def test_a_restore_is_not_blamed_on_the_worker(world, operator, monkeypatch):

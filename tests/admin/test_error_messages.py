@@ -71,7 +71,7 @@ def test_the_domain_still_says_what_is_listed():
     """A sentence that is worded anew must be listed anew, or it is told in English."""
     places = (
         (ROOT / "tasks_app/domain").rglob("*.py"),
-        [ROOT / "tasks_app/wire/strict_json.py", ROOT / "tasks_app/contract/messages.py"],
+        [ROOT / "tasks_app/wire/strict_json.py", ROOT / "tasks_app/contract/limits.py"],
     )
     source = " ".join(path.read_text(encoding="utf-8") for found in places for path in found)
     for sentence in error_messages.MESSAGES:

@@ -5,8 +5,8 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.admin.tenants import function_table
-from tasks_app.domain.reports import functions, throughput
+from tasks_app.admin.tenants import handlers
+from tasks_app.domain.reports import throughput
 from tasks_app.observability import tallies
 from tests.admin.world import World, address, detail, send, text, url
 from tests.support.admin.operators import tied
@@ -14,7 +14,7 @@ from tests.support.admin.statistics import record_runs
 from tests.tasks_app import factories as f
 
 
-def shown(client: Client, **query: str) -> list[functions.Function]:
+def shown(client: Client, **query: str) -> list[throughput.Function]:
     return [function for function, _cells in client.get(url("functions"), query).context["rows"]]
 
 
@@ -29,7 +29,7 @@ def test_each_column_sorts_across_pages(world: World, viewer, monkeypatch):
     orders = {"count": "cba", "failed": "acb", "unknown": "bca", "p50": "bac", "p95": "abc", "name": "abc", "?": "cba"}
     assert {sort: names(viewer, sort=sort) for sort in orders} == orders
     assert names(viewer, q=" B ") == "b"
-    monkeypatch.setattr(function_table, "ROWS_PER_PAGE", 2)
+    monkeypatch.setattr(handlers, "ROWS_PER_PAGE", 2)
     assert (names(viewer), names(viewer, page="2")) == ("cb", "a")
 
 
@@ -71,7 +71,7 @@ def test_run_times_come_from_reported_attempts_and_not_from_lost_ones(world: Wor
 def test_the_report_reads_no_task(world: World):
     world.failed()
     with CaptureQueriesContext(connection) as sent:
-        functions.report(throughput.PERIODS[-1])
+        throughput.function_report(throughput.PERIODS[-1])
     assert 0 < len(sent) <= 6 and not any("orbit_task" in query["sql"] for query in sent)
 
 

@@ -7,7 +7,7 @@ from django.test import Client
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.core.records.inquiry_rows import open_inquiry
 from tasks_app.domain.core.records.rows import lock
-from tasks_app.domain.inquiries import late_results
+from tasks_app.domain.inquiries import answering
 from tasks_app.models import Inquiry
 from tasks_app.rules.endings import Report
 from tasks_app.states import Finding, InquiryKind
@@ -48,6 +48,6 @@ def test_an_accepted_late_result_is_not_shown_as_ignored(world: World, administr
     offer = f.running(world.tenant)
     f.lose(offer)
     f.finish(offer)
-    late_results.accept_success(f.report_of(offer), f.starter(world.tenant))
+    answering.accept_success(f.report_of(offer), f.starter(world.tenant))
     page = text(administrator.get(detail(task(f.id_of(offer)))))
     assert "after the lease had expired" in page and "did not apply" not in page

@@ -18,7 +18,7 @@ from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
 from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import json_viewer
-from tasks_app.admin.task_actions import correct_step_action
+from tasks_app.admin.task_actions import resolve_actions
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
@@ -217,9 +217,9 @@ class TestTaskPage:
         def overtaken(*args, **kwargs):
             monkeypatch.undo()
             send(operator, "task.correct", left, result='{"id": 9}')
-            return correct_step_action.correct_step(*args, **kwargs)
+            return resolve_actions.correct_step(*args, **kwargs)
 
-        monkeypatch.setattr(correct_step_action, "correct_step", overtaken)
+        monkeypatch.setattr(resolve_actions, "correct_step", overtaken)
 
         assert "because the object changed" in text(send(operator, "task.correct", left, result='{"id": 10}'))
         assert Step.objects.get(task_id=left.task_id, name="charge the card").result == '{"id": 9}'

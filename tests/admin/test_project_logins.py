@@ -14,7 +14,7 @@ from django.test import Client
 from django.urls import reverse
 
 from orbit_project.config.configuration import ConfigurationError, load
-from orbit_project.config.login_keys import LoginKey
+from orbit_project.config.setting_values import LoginKey
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.lists.paging import SEARCH_MODE
 from tasks_app.contract.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign

@@ -8,8 +8,8 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.queries.ready_reasons import explain_ready
-from tasks_app.domain.reports import holds
-from tasks_app.domain.tenants import handlers, queue_holds
+from tasks_app.domain.reports import attention
+from tasks_app.domain.tenants import handlers, queues
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Hold
 from tasks_app.states import Lane
@@ -116,7 +116,7 @@ def test_the_page_of_a_waiting_task_shows_each_hold_once_and_links_to_it(world: 
     snoozed = task(f.id_of(by_queue))
     assert "Snoozed until" in notice(viewer, snoozed) and "fairness key" not in notice(viewer, snoozed)
     assert "href" not in notice(client_of(rights=("view_task",)), snoozed)
-    queue_holds.lift(world.tenant.principal, world.tenant.queue_id, actor=SYSTEM)
+    queues.lift_hold(world.tenant.principal, world.tenant.queue_id, actor=SYSTEM)
     assert "holds the" not in notice(viewer, snoozed)
 
 
@@ -146,5 +146,5 @@ def test_a_hold_that_has_ended_is_shown_nowhere(world: World, viewer):
     for table in ("orbit_queue", "orbit_fairness_key"):
         f.execute(f"UPDATE {table} SET held_until = %s", [f.now()])
 
-    assert holds.held_queues().count == holds.held_keys().count == 0
+    assert attention.held_queues().count == attention.held_keys().count == 0
     assert "on hold until" not in text(viewer.get(TASKS))

@@ -2,9 +2,9 @@
 
 import pytest
 
-from orbit_project.serving.idle_poll import idle_loops
+from orbit_project.serving.maintenance import idle_loops
 from tasks_app.admin.task_actions import bulk_selection
-from tasks_app.domain.operators import bulk, bulk_runner
+from tasks_app.domain.operators import bulk
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
@@ -53,7 +53,7 @@ def test_an_operation_in_parts_is_stored_once_and_can_be_stopped(world: World, o
     (address,) = {operator.post(EVERYTHING, form)["Location"] for _ in range(2)}
 
     operator.post(address, {"stop": ""})
-    assert not bulk_runner.step()
+    assert not bulk.run_step()
     operator.post(address)
 
     assert "bulk operations" not in idle_loops()

@@ -17,7 +17,7 @@ from tasks_app.admin.display import columns
 from tasks_app.admin.lists import paging, search
 from tasks_app.admin.tasks import task_search
 from tasks_app.admin.tasks.task_admin import TaskAdmin
-from tasks_app.contract.generated_keys import new_outbox_key
+from tasks_app.contract.idempotency_keys import new_outbox_key
 from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import AuditEntry, Credential, IdempotencyRecord, Task

@@ -7,14 +7,15 @@ from typing import Any
 import pytest
 
 from tasks_app.admin import pages
-from tasks_app.admin.tenants import applications, credential_presets, namespaces
+from tasks_app.admin.tenants import applications, namespaces
+from tasks_app.admin.tenants.credentials import ACTION_DESCRIPTIONS
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import NamespaceSettings, set_namespace_limits
-from tasks_app.domain.tenants.project_credentials import set_up_project
+from tasks_app.domain.tenants.projects import set_up_project
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import NotFound, PermissionDenied
 from tasks_app.models import Application, AuditEntry, Credential, Namespace, Queue, ResourceKey
@@ -165,7 +166,7 @@ def test_a_credential_has_the_permissions_of_its_preset_or_the_selected_ones(wor
     assert (custom.actions, custom.queue_scope) == ({"nodes:connect"}, {world.queue().pk})
     refused = add(administrator, "credential", preset="custom", queues="😀", **owners(world))
     assert set(errors_of(refused)) == {"actions", "queues"}
-    assert set(credential_presets.DESCRIPTIONS) == set(Action.values)
+    assert set(ACTION_DESCRIPTIONS) == set(Action.values)
 
 
 def test_a_credential_shows_its_status(world: World, administrator):

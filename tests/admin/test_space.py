@@ -12,7 +12,7 @@ from django.template.defaultfilters import filesizeformat
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from orbit_project.config.login_keys import LoginKey
+from orbit_project.config.setting_values import LoginKey
 from tasks_app import models
 from tasks_app.admin.dashboard import space
 from tasks_app.contract.logins import HEADER, Login, Request, Role, sign

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.admin.access.tenant_scope import NO_TENANT
+from tasks_app.admin.access import NO_TENANT
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator

@@ -10,7 +10,7 @@ from django.utils import translation
 from orbit_sdk.contrib.django.defining.payloads import Call, read_payload
 from tasks_app.admin.display.json_viewer import pretty_print
 from tasks_app.admin.forms import fields
-from tasks_app.admin.forms.durations import Seconds, parse_ms, short_duration
+from tasks_app.admin.forms.fields import Seconds, parse_ms, short_duration
 from tasks_app.admin.plans.plan_schedule import describe
 from tasks_app.domain.plans.schedule import Interval
 from tasks_app.models import Plan

@@ -3,8 +3,7 @@
 import pytest
 from django.utils.html import escape
 
-from tasks_app.domain.core.records.references import reference_of
-from tasks_app.domain.core.records.submitted_keys import idempotency_keys
+from tasks_app.domain.core.records.references import idempotency_keys, reference_of
 from tasks_app.models import Plan, Task
 from tests.admin.world import TASKS, World, address, detail, send, text
 from tests.support.admin.plan_forms import active, add, edit

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orbit_project.operators_site.headers import NONE, SELF, PageHeadersMiddleware
+from orbit_project.operators_site.middleware import NONE, SELF, PageHeadersMiddleware
 from tasks_app.models import Task
 from tests.admin.world import TASKS, World
 from tests.browser.conftest import overflow

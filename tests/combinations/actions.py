@@ -10,7 +10,7 @@ from django.utils import timezone
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.worker.outcomes import lost
-from tasks_app.domain.operators import bulk_runner
+from tasks_app.domain.operators import bulk
 from tasks_app.domain.retention import Retention
 from tasks_app.models import Attempt
 from tests.combinations import options
@@ -210,7 +210,7 @@ def maintain(world, dice):
 
 
 def run_bulk_operation(world, dice):
-    bulk_runner.step()
+    bulk.run_step()
 
 
 def wait(world, dice):

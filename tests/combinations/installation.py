@@ -51,7 +51,7 @@ BATCH_SIZES = (
     ("tasks_app.domain.core.sweeps.selection", "BATCH", 2),
     ("orbit_sdk.contract.outbox.commands", "CANCELS_MAX", 2),
     ("orbit_sdk.contract.outbox.commands", "COMMANDS_PER_ROUND", 1),
-    ("orbit_sdk.contract.endings", "ENDINGS_MAX", 2),
+    ("orbit_sdk.contract.limits", "ENDINGS_MAX", 2),
 )
 # With the smallest batches, these time limits are always over, and otherwise never.
 TIME_LIMITS = (
@@ -62,7 +62,7 @@ TIME_LIMITS = (
 STEADY_VALUES = {
     "tasks_app.databases.work_clock.WorkClock.seconds": lambda clock: 0.0,  # It sizes the batches of retention.
     "tasks_app.api.views.unknown_views.WORK_SECONDS": 3600,
-    "tasks_app.domain.operators.bulk_runner.STEP_SECONDS": 3600,
+    "tasks_app.domain.operators.bulk.STEP_SECONDS": 3600,
     "tasks_app.domain.workflows.children.HINT_BATCH_SECONDS": 0,
     "tasks_app.limits.RETRY_JITTER_RATIO": 0,
 }
@@ -197,7 +197,7 @@ def _reading_tables():
     database = DerivedDatabase(PROJECT_DATABASE, connection.vendor, place)
     with (
         mock.patch("orbit_sdk.contrib.django.backend.node_options", lambda options: node),
-        mock.patch("orbit_sdk.contrib.django.results.orbit_tables.derived_database", lambda: database),
+        mock.patch("orbit_sdk.contrib.django.results.stored_tasks.derived_database", lambda: database),
     ):
         yield
 

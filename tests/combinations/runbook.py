@@ -3,7 +3,7 @@
 It cancels and dismisses nothing that could still run, so no task is dropped to free another.
 """
 
-from tasks_app.domain.operators import bulk_runner
+from tasks_app.domain.operators import bulk
 from tests.combinations import actions, operators, options
 from tests.combinations.installation import LEASE_SECONDS
 from tests.combinations.options import HOUR
@@ -66,7 +66,7 @@ def _let_processes_work(world, dice):
     for attempt in world.running():
         actions.complete(world, attempt, succeed)
     world.maintain()
-    while bulk_runner.step():
+    while bulk.run_step():
         pass
     world.follow()
     while world.relay():

@@ -18,8 +18,8 @@ from orbit_sdk.contract.worker_frames import Answer, encode
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Fail, Report, lost
-from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.running.execution import execute
+from orbit_sdk.worker.running.inquiries import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.workflows.publishing import ChildPublisher

@@ -26,7 +26,7 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, run_state_machine_as_test
 
 from lifecycle_app.limits import FRAME_BYTES_MAX
-from lifecycle_app.node_protocol.frames import FrameDecoder, FrameRefused, FrameTooLarge, FrameType
+from lifecycle_app.node_protocol.messages import FrameDecoder, FrameRefused, FrameTooLarge, FrameType
 from lifecycle_app.node_protocol.session import NodeSession
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX

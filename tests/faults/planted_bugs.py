@@ -304,7 +304,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a submit of unknown outcome is told as refused",
                 "told REJECTED, but a task exists",
-                "tasks_app/domain/core/submission/batches.py",
+                "tasks_app/domain/core/submission/submission.py",
                 "Verdict.UNKNOWN if isinstance(outcome, Unavailable) else Verdict.REJECTED",
                 "Verdict.REJECTED",
                 (
@@ -345,7 +345,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "what was not answered in time is submitted again",
                 "was submitted 2 times",
-                "lifecycle_app/upstream/client.py",
+                "lifecycle_app/upstream.py",
                 "        return SubmitOutcome(classify_submit(answer)",
                 '        if answer.fault == "TIMED_OUT":\n'
                 "            answer = self._call(request, content)\n"

@@ -26,7 +26,7 @@ from typing import Any
 
 import httpx2
 
-from orbit_sdk.worker.session.reserve import FINISHES_MIN
+from orbit_sdk.worker.session.offers import FINISHES_MIN
 from tests.faults import keyed_load
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts

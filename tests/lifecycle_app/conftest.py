@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from lifecycle_app.domain import invariants
+from lifecycle_app.domain import upkeep
 from lifecycle_app.maintenance import set_owner
 from tests.lifecycle_app.site import Site, UpstreamPlay, make_site
 from tests.lifecycle_app.world import World
@@ -54,4 +54,4 @@ def site(database: None, upstream_play: UpstreamPlay, settings: Any) -> Iterator
     site = make_site(upstream_play)
     set_owner(site.owner)
     yield site
-    assert invariants.broken_rules() == {}
+    assert upkeep.broken_rules() == {}

@@ -20,7 +20,7 @@ from lifecycle_app.models import LifecycleTask, Notification, OperationIntent, U
 from lifecycle_app.node_protocol.messages import Command, ReportedTask, TaskReport
 from lifecycle_app.states import AckResult, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
-from lifecycle_app.upstream.client import HttpUpstream, Upstream
+from lifecycle_app.upstream import HttpUpstream, Upstream
 from tasks_app import ids
 from tasks_app.domain.audit import Actor
 from tasks_app.instants import US_PER_SECOND, process_now_us

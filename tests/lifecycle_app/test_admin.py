@@ -24,7 +24,7 @@ from lifecycle_app.domain.upkeep import offline_storage_nodes
 from lifecycle_app.evidence import Kind, with_entry
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
-from tasks_app.admin.access.tenant_scope import NO_TENANT
+from tasks_app.admin.access import NO_TENANT
 from tasks_app.admin.forms.actions import AdminAction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights

@@ -7,7 +7,7 @@ from django.db import InterfaceError, connection
 
 from lifecycle_app.domain import creation
 from lifecycle_app.states import Decision, IntentState
-from lifecycle_app.upstream.concurrency import UpstreamLimiter
+from lifecycle_app.upstream import UpstreamLimiter
 from tasks_app.errors import AlreadyExists, FailedPrecondition, QuotaExceeded, Unavailable, UpstreamFailed
 from tests.lifecycle_app.site import GID, Site
 from tests.support.in_turn import in_turn

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lifecycle_app.limits import FRAME_BYTES_MAX
-from lifecycle_app.node_protocol.frames import (
+from lifecycle_app.node_protocol.messages import (
     LENGTHS_MAX,
     Frame,
     FrameDecoder,

@@ -3,7 +3,7 @@
 from django.db import connection, transaction
 
 from lifecycle_app.domain import operations
-from lifecycle_app.domain.invariants import broken_rules, rules
+from lifecycle_app.domain.upkeep import broken_rules, rules
 from tests.lifecycle_app.site import Site
 
 BREAKS = {

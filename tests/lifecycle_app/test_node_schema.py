@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
-from lifecycle_app.node_protocol.frames import FrameRefused, FrameType
+from lifecycle_app.node_protocol.messages import FrameRefused, FrameType
 from lifecycle_app.node_protocol.schema import CHANNEL_ADDRESS, FROM_NODE, FROM_SITE, node_asyncapi
 from lifecycle_app.node_protocol.session import ALLOWED, RESERVED_TYPES, CloseReason
 from tests.support.json_documents import resolve

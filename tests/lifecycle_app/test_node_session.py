@@ -8,8 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from lifecycle_app.node_protocol.frames import FrameType
-from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
+from lifecycle_app.node_protocol.messages import Command, FrameType, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, NodeSession, SessionState
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from tests.lifecycle_app.peers import HELLO

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lifecycle_app.domain.reports import DeleteAnswer, IgnoredBecause, Move, decide
+from lifecycle_app.domain.reporting import DeleteAnswer, IgnoredBecause, Move, decide
 from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.node_protocol.messages import ReportedTask
 from lifecycle_app.states import NOT_CERTAIN, IntentState

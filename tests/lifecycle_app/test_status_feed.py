@@ -7,11 +7,11 @@ import pytest
 
 from lifecycle_app.domain import status_feed
 from lifecycle_app.models import Notification
-from orbit_project.serving.subscriptions import shared_reads
+from orbit_project.serving.subscriptions import subscribers
 from orbit_project.serving.subscriptions.subscription import Subscription
 from orbit_sdk import OrbitClient
 from tasks_app import ids
-from tasks_app.api.requests.feed_cursors import feed_cursor
+from tasks_app.api.requests.cursors import feed_cursor
 from tasks_app.domain.queries.event_feed import Place
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
@@ -82,7 +82,9 @@ def test_a_subscriber_from_a_time_gets_the_changes_since(site: Site):
 
     subscription = Subscription(site.tenant.token, f"operations=true&events=false&after={moment}")
 
-    assert [json.loads(message)["data"]["gid"] for message in shared_reads.read([subscription])[subscription]] == [8]
+    assert [
+        json.loads(message)["data"]["gid"] for message in subscribers.read_for_group([subscription])[subscription]
+    ] == [8]
 
 
 def test_only_a_subscriber_to_operations_is_told_of_deleted_changes(site: Site, in_days):
@@ -91,7 +93,7 @@ def test_only_a_subscriber_to_operations_is_told_of_deleted_changes(site: Site, 
     site.submitted(7)
     in_days(31, prune)
 
-    assert isinstance(shared_reads.read([connected])[connected], InvalidArgument)
+    assert isinstance(subscribers.read_for_group([connected])[connected], InvalidArgument)
     with pytest.raises(InvalidArgument, match="retention"):
         Subscription(site.tenant.token, f"operations=true&after={cursor}")
     assert Subscription(site.tenant.token, f"after={cursor}").place == Place(0)

@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 
 from lifecycle_app.limits import UPSTREAM_ANSWER_BYTES_MAX
-from lifecycle_app.upstream.client import HttpUpstream, Prepared, SubmitResult, excerpt, refusal
+from lifecycle_app.upstream import HttpUpstream, Prepared, SubmitResult, excerpt, refusal
 from tasks_app.errors import UpstreamFailed
-from tasks_app.outbound.http_call import CallFault, call_once
+from tasks_app.outbound import CallFault, call_once
 from tests.lifecycle_app.site import UpstreamPlay
 from tests.support.in_turn import in_turn
 from tests.support.lifecycle.raw_upstream import Answering, answer_of

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lifecycle_app.upstream.concurrency import UpstreamLimiter
+from lifecycle_app.upstream import UpstreamLimiter
 from tasks_app.errors import Unavailable
 
 LONG_SECONDS = 60.0

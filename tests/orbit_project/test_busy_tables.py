@@ -7,8 +7,8 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from orbit_project.config.database_urls import parse_database_url
-from tasks_app.contract.mysql_schema_changes import describe_blockers
-from tasks_app.databases.postgresql.migration_lock import KEY
+from tasks_app.contract.schema_changes import describe_blockers
+from tasks_app.databases.postgresql.upkeep import KEY
 from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.fixtures import migrated_database

@@ -7,9 +7,8 @@ from unittest.mock import Mock
 import pytest
 from django.db import OperationalError, connection
 
-from orbit_project.serving import idle_poll
-from orbit_project.serving.idle_poll import idle_loops
-from orbit_project.serving.maintenance import loops
+from orbit_project.serving import maintenance
+from orbit_project.serving.maintenance import idle_loops, loops
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.core.sweeps.selection import BatchSelector
@@ -29,7 +28,7 @@ pytestmark = pytest.mark.each_engine
 @pytest.fixture(autouse=True)
 def fresh_selector(monkeypatch):
     monkeypatch.setattr(sweeps, "_selector", BatchSelector())
-    idle_poll.recheck_expected.clear()
+    maintenance.recheck_expected.clear()
 
 
 def expired_lease(tenant):
@@ -110,10 +109,10 @@ def test_the_poll_does_not_read_a_backlog_of_delayed_tasks(tenant):
 
 
 def test_no_loop_is_idle_while_the_poll_fails(monkeypatch):
-    monkeypatch.setattr(idle_poll, "idle_loops", Mock(side_effect=OperationalError))
+    monkeypatch.setattr(maintenance, "idle_loops", Mock(side_effect=OperationalError))
     loop = Mock()
     with pytest.raises(OperationalError):
-        idle_poll.poll([loop])
+        maintenance.poll([loop])
     loop.set_idle.assert_called_once_with(False)
 
 
@@ -123,7 +122,7 @@ def test_alerts_are_never_idle_with_a_destination(tenant, settings):
 
 
 def test_ten_seconds_of_polls_ask_about_each_loop_at_its_own_pace(tenant):
-    poll = idle_poll.IdlePoll(loops())
+    poll = maintenance.IdlePoll(loops())
     with statements() as sent:
         for _ in range(20):
             poll.step()

@@ -23,7 +23,7 @@ PURE = (
     "workers_app/claiming/waitlists.py",
     "workers_app/claiming/tier_shares.py",
     "workers_app/protocol",
-    "lifecycle_app/node_protocol/frames.py",
+    "lifecycle_app/node_protocol/messages.py",
     "lifecycle_app/node_protocol/messages.py",
     "lifecycle_app/node_protocol/session.py",
 )

@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from tasks_app.databases import migration_lock
+from tasks_app.databases import migrating
 from tests.support.databases import connect
 from tests.support.fixtures import migrated_database
 from tests.support.python import PythonProcess
@@ -33,7 +33,7 @@ def test_a_migration_gives_way_to_queries_until_its_table_is_free(tmp_path):
 
 
 def test_the_migration_lock_excludes_others_and_holds_no_snapshot(database, monkeypatch):
-    monkeypatch.setattr(migration_lock, "WAIT_SECONDS_MAX", 0)
+    monkeypatch.setattr(migrating, "WAIT_SECONDS_MAX", 0)
     waits = []
 
     def lock():
@@ -42,6 +42,6 @@ def test_the_migration_lock_excludes_others_and_holds_no_snapshot(database, monk
     with lock():
         (holder,) = f.rows_of("pg_stat_activity", "datname = current_database() AND state = 'idle in transaction'")
         assert (holder.backend_xmin, holder.backend_xid) == (None, None)
-        with pytest.raises(migration_lock.MigrationLockTimeout), lock():
+        with pytest.raises(migrating.MigrationLockTimeout), lock():
             pass
     assert waits == [True]

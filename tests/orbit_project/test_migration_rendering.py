@@ -8,7 +8,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ModelState, ProjectState
 
 from orbit_project.management.commands.migrate import prepare_plan
-from tasks_app.databases.migration_rendering import limit_rendering
+from tasks_app.databases.migrating import limit_rendering
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.django_db(transaction=True)]
 

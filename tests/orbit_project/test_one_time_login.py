@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 
 from orbit_project.config.setting_values import Address
-from orbit_project.operators_site.one_time_login import SECONDS_MAX, make_link
+from orbit_project.operators_site.logins import SECONDS_MAX, make_link
 
 pytestmark = pytest.mark.django_db
 

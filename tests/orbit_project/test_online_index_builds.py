@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tasks_app.contract.mysql_schema_changes import LOCK_SECONDS, change_table
+from tasks_app.contract.schema_changes import LOCK_SECONDS, change_table
 from tests.support.databases import connect, private_database
 from tests.support.waiting import eventually
 

@@ -8,7 +8,7 @@ from django.db.models import F
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import NotFound
-from orbit_sdk.contract.generated_keys import is_outbox_key
+from orbit_sdk.contract.idempotency_keys import is_outbox_key
 from orbit_sdk.contract.outbox import pruning
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry

@@ -16,7 +16,7 @@ from orbit_sdk.contract.outbox.rows import Answer, Status
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxCommand
-from orbit_sdk.contrib.django.worker.refusals import find_refusals
+from orbit_sdk.contrib.django.worker.admin_mail import find_refusals
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from tasks_app import errors
 from tasks_app.domain.tenants.credentials import Principal

@@ -10,7 +10,7 @@ from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxPlace
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.keys import keys_of
+from orbit_sdk.contrib.django.outbox.indexes import keys_of
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.orbit_project.test_outbox_order import HOUR, call, cancel, flood

@@ -1,7 +1,7 @@
 """The limits of a gather that waits for room in a queue. `real/test_steps.py` tests the wait itself."""
 
 from orbit_sdk import App, BatchItemError, Config, QueueFull
-from orbit_sdk.worker.workflows.gather_parts import GatherParts, fits_step_limits, new_part
+from orbit_sdk.worker.workflows.gathering import GatherParts, fits_step_limits, new_part
 
 
 def children(positions):

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.client.transport import proxy_for
 
 PROXY = "http://proxy.invalid:3128"
 

@@ -6,7 +6,7 @@ import pytest
 
 from orbit_sdk import ConfigError, Done, NotDone, RetryPolicy, SubmitTask, TaskState, Unknown, Worker
 from orbit_sdk.testing import InMemoryOrbit, run_handler
-from orbit_sdk.worker.workflows.step_reconciling import recorded_call
+from orbit_sdk.worker.workflows.step_options import recorded_call
 
 
 @pytest.fixture

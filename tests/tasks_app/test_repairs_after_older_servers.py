@@ -9,12 +9,12 @@ from django.db import connection
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.core.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.core.sweeps.rechecks import recheck_sequences
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.upkeep import checks
 from tasks_app.models import CountPart, Ending, Erasure, Node, Queue, Task, TaskTag
-from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
+from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.servers import register_node

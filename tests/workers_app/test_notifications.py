@@ -18,7 +18,7 @@ from lifecycle_app.domain.ownership import Owner, beat
 from orbit_project.serving.listener import Listener, should_listen
 from tasks_app.databases.pool import pooling
 from tasks_app.models import Node, NodeState
-from tasks_app.runtime import announcements
+from tasks_app.runtime import hints
 from tasks_app.runtime.overload import Load
 from tests.support.databases import connect
 from tests.support.pgbouncer import pgbouncer
@@ -97,9 +97,9 @@ def server(tenant, settings, monkeypatch):
         "workers_app.poll_pace.ACTIVE_SECONDS": 0,
         "workers_app.poll_pace.LATE_SECONDS": HOUR,
         "workers_app.telemetry._pools": [],
-        "tasks_app.runtime.announcements.SILENCE_SECONDS": 0,
-        "tasks_app.runtime.announcements.WORK_SILENCE_SECONDS": 0,
-        "orbit_project.serving.listener.announcer": announcements.Announcer(),
+        "tasks_app.runtime.hints.SILENCE_SECONDS": 0,
+        "tasks_app.runtime.hints.WORK_SILENCE_SECONDS": 0,
+        "orbit_project.serving.listener.announcer": hints.Announcer(),
         "orbit_project.serving.listener.PROBE_SECONDS": 0.1,
         "orbit_project.serving.listener.TRUST_SECONDS": HOUR,
         "orbit_project.serving.listener.RECONNECT_SECONDS": 0.05,
@@ -154,7 +154,7 @@ def test_a_freed_permit_reaches_a_quiet_server(server, tenant, monkeypatch) -> N
 def test_a_server_notifies_another_through_its_listener(server, tenant, monkeypatch) -> None:
     server.listen()
     server.serve()
-    monkeypatch.setattr("orbit_project.serving.listener.announcer", announcements.announcer)
+    monkeypatch.setattr("orbit_project.serving.listener.announcer", hints.announcer)
     with Server(tenant) as other:
         other.listen("there")
         eventually(lambda: other.pace.is_quiet and server.pace.is_quiet)
@@ -255,7 +255,7 @@ def test_a_real_server_listens(orbit_server) -> None:
 
 
 def test_a_failed_notification_does_not_fail_the_commit(server, tenant, monkeypatch) -> None:
-    monkeypatch.setattr("tasks_app.databases.postgresql.channel.CHANNEL", "")  # PostgreSQL refuses this name.
+    monkeypatch.setattr("tasks_app.databases.postgresql.base.CHANNEL", "")  # PostgreSQL refuses this name.
 
     assert [factories.submit(tenant)] == factories.claim_ids(tenant)
 

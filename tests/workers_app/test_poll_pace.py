@@ -9,7 +9,7 @@ import pytest
 
 from orbit_project.serving.front import long_polls
 from orbit_sdk.contrib.django.server.options import node_options
-from tasks_app.runtime.announcements import Announcer
+from tasks_app.runtime.hints import Announcer
 from workers_app.poll_pace import ACTIVE_SECONDS, DISTRUST_SECONDS, PollPace
 
 
@@ -17,7 +17,7 @@ from workers_app.poll_pace import ACTIVE_SECONDS, DISTRUST_SECONDS, PollPace
 def clock(monkeypatch) -> Mock:
     clock = Mock(return_value=1000.0)
     monkeypatch.setattr("workers_app.poll_pace.monotonic", clock)
-    monkeypatch.setattr("tasks_app.runtime.announcements.time", Mock(monotonic=clock))
+    monkeypatch.setattr("tasks_app.runtime.hints.time", Mock(monotonic=clock))
     return clock
 
 

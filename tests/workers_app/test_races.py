@@ -6,7 +6,7 @@ import pytest
 
 from tasks_app.domain.core.claims.values import ClaimOutcome, EmptyReason
 from tasks_app.runtime.overload import Load
-from workers_app.claiming.races import Races
+from workers_app.claiming.spreading import Races
 from workers_app.hint_relay import HintRelay
 from workers_app.hub import WorkersHub
 

@@ -7,7 +7,7 @@ from tests.support.deadlines import age_leases
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, serving, task_id
 from tests.workers_app.scheduling import claimant
 from workers_app.claiming.scheduler import ClaimScheduler
-from workers_app.claiming.silent_workers import SilentWorkerFilter
+from workers_app.claiming.spreading import SilentWorkerFilter
 
 SLOW = {"ORBIT_SCAN_CYCLE_MS": "60000", "ORBIT_RESERVATION_MS": "120000", "ORBIT_LEASE_MS": "180000"}
 

@@ -9,8 +9,7 @@ from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.rules.attempt_items import Claimant, Starter
 from workers_app.claiming.peers import Slots
 from workers_app.claiming.scheduler import ClaimTurn
-from workers_app.claiming.silent_workers import SilentWorkerFilter
-from workers_app.claiming.spreading import Spreading
+from workers_app.claiming.spreading import SilentWorkerFilter, Spreading
 
 
 class WorkerConnection(Protocol):

@@ -1,17 +1,27 @@
-"""Spreads a *spike*, which is more tasks than a worker has finished in the last second, over the workers.
+"""Keeps a worker from taking tasks that others should get: in a spike, while it is silent, or after lost races.
 
-If 20 slow tasks arrive for two workers with 20 free slots each, the first to claim takes 10. A claim reads the peers'
-load only for a spike, for tasks that it has left before, or for tasks that would have to wait in its reserve.
+A *spike* is more tasks than a worker has finished in the last second. If 20 slow tasks arrive for two workers with 20
+free slots each, the first to claim takes 10. A claim reads the peers' load only for a spike, for tasks that it has left
+before, or for tasks that would have to wait in its reserve.
+
+A silent worker gets only the tasks that others leave waiting. It is probably frozen, but it may be the only worker, and
+need not send anything before its next offer. Every server claims for its free slots at least once per cycle, so no
+other worker is free for a task that stays claimable that long. The servers therefore need not tell each other which
+workers are silent.
+
+While other servers claim new tasks first, a busy server skips ticks, until about half its claims succeed. Each
+connection has its own interval, and the server polls at the shortest, because it may be the only server for that
+worker's queues.
 """
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Final
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.core.claims.values import Candidate, Share
+from tasks_app.domain.core.claims.values import Allocate, Candidate, ClaimOutcome, EmptyReason, Share
 from tasks_app.limits import CAPACITY_MAX
 from tasks_app.rules.attempt_items import Claimant
 from workers_app.claiming.peers import Demand, Peers, Slots
@@ -26,6 +36,8 @@ RECENT_SECONDS: Final = 1.0
 LONG_TASKS_MIN: Final = 4
 
 _Arrival = tuple[str, int]  # A task and when it became available, so that a retry counts as new.
+
+TICKS_PER_POLL_MAX: Final = 5
 
 
 class Spreading:
@@ -109,3 +121,58 @@ def prefetch_share(own: Slots, demand: Demand) -> int:
     if is_backlog:
         return CAPACITY_MAX  # no limit
     return max(own.free, demand.waiting - free_elsewhere)
+
+
+class SilentWorkerFilter:
+    def __init__(self, cycle_seconds: float) -> None:
+        self._cycle_seconds = cycle_seconds
+        self._first_seen: dict[tuple[str, ...], dict[str, float]] = {}  # by the claim's queues, then by task
+
+    def restrict(self, allocate: Allocate, queue_ids: tuple[str, ...], now: float) -> Allocate:
+        """Returns an allocation that takes nothing unless a candidate has waited for a cycle. It then chooses among
+        all, so that priorities and fairness apply.
+        """
+        # A claim that takes tasks restarts the wait.
+        earlier = self._first_seen.pop(queue_ids, {})
+
+        def choose(
+            candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
+        ) -> list[Candidate]:
+            first_seen = {candidate.task_id: earlier.get(candidate.task_id, now) for candidate in candidates}
+            if any(now - seen_at >= self._cycle_seconds for seen_at in first_seen.values()):
+                return allocate(candidates, limit, weights, urgent_limit)
+            self._first_seen[queue_ids] = first_seen
+            return []
+
+        return choose
+
+
+class Races:
+    def __init__(self) -> None:
+        self._ticks_per_poll: dict[str, int] = {}
+        self._skipped_ticks = 0
+
+    def register(self, connection_id: str) -> None:
+        self._ticks_per_poll[connection_id] = 1
+
+    def unregister(self, connection_id: str) -> None:
+        del self._ticks_per_poll[connection_id]
+
+    def note(self, connection_id: str, outcome: ClaimOutcome, *, expected_work: bool) -> None:
+        ticks = self._ticks_per_poll.get(connection_id)
+        if ticks is None:  # The connection has closed meanwhile.
+            return
+        if outcome.offers:
+            self._ticks_per_poll[connection_id] = max(1, ticks - 1)
+        elif expected_work and outcome.reason is EmptyReason.NO_WORK:
+            self._ticks_per_poll[connection_id] = min(TICKS_PER_POLL_MAX, ticks + 1)
+
+    @property
+    def is_winning(self) -> bool:
+        return 1 in self._ticks_per_poll.values()
+
+    def take_poll(self) -> bool:
+        ticks_per_poll = min(self._ticks_per_poll.values(), default=1)
+        is_due = self._skipped_ticks + 1 >= ticks_per_poll
+        self._skipped_ticks = 0 if is_due else self._skipped_ticks + 1
+        return is_due

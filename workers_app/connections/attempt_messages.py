@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from django.conf import settings
 
-from tasks_app.domain.inquiries import late_results
+from tasks_app.domain.inquiries import answering
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules import attempt_items
@@ -160,7 +160,7 @@ class AttemptMessages:
                 self._forget(item.ref, running=True)
             if self._is_late(item, result) and item.event is attempt_items.StepEvent.DONE:
                 # If the task is UNKNOWN because of this step, the result lets it continue in a new attempt.
-                accept = partial(late_results.accept_step, item, self.starter)
+                accept = partial(answering.accept_step, item, self.starter)
                 await self.queues.pool.run(accept, key=self.principal.application_id)
         return results
 
@@ -212,11 +212,11 @@ class AttemptMessages:
         if not late:
             return results
         # A task whose lease has expired is still RUNNING until a sweep reaches it, so end those leases first.
-        expire = partial(late_results.expire_leases, [item.ref for item in late.values()])
+        expire = partial(answering.expire_leases, [item.ref for item in late.values()])
         decidable = await self.queues.pool.run(expire, key=self.principal.application_id)
         for number, item in late.items():
             if item.ref.task_id in decidable:
-                accept = partial(late_results.accept_success, item, self.starter)
+                accept = partial(answering.accept_success, item, self.starter)
                 accepted = await self.queues.pool.run(accept, key=self.principal.application_id)
                 results[number] = replace(accepted, next=results[number].next)
         return results

@@ -5,7 +5,9 @@ run, and is queued again instead of becoming UNKNOWN.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import NamedTuple
 
 from django.conf import settings
 
@@ -20,8 +22,6 @@ from workers_app.background import Background
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections import handshake
 from workers_app.connections.attempt_messages import AttemptMessages
-from workers_app.connections.capacity import Capacity
-from workers_app.connections.offer_queue import OfferQueue
 from workers_app.connections.owned_attempts import OwnedAttempt, Stage
 from workers_app.protocol import server_messages
 from workers_app.protocol.client_messages import Hello
@@ -283,3 +283,96 @@ def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
     else:
         needed_us = settings.ORBIT.reservation_ms * US_PER_MS // 2
     return attempt.lease_until - now_us < needed_us
+
+
+class OfferQueue:
+    """The offers that have not been sent. `on_stopped` is also called after an error.
+
+    An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of IDs.
+    """
+
+    def __init__(
+        self,
+        *,
+        send: Callable[[Offer], Awaitable[None]],
+        must_wait: Callable[[Offer], bool],
+        on_stopped: Callable[[], None],
+    ) -> None:
+        self._send = send
+        self._must_wait = must_wait
+        self._on_stopped = on_stopped
+        self._offers: deque[Offer] = deque()
+        self._is_sending = False
+        # Sending yields only when the socket is blocked, so other code finds this set only while the worker is not
+        # reading.
+        self._current: Offer | None = None
+        self._background = Background()
+
+    def __len__(self) -> int:
+        return len(self._offers)
+
+    @property
+    def is_sending(self) -> bool:
+        return self._is_sending
+
+    @property
+    def has_ready_offer(self) -> bool:
+        return bool(self._offers) and not self._must_wait(self._offers[0])
+
+    @property
+    def is_backed_up(self) -> bool:
+        return self._current is not None and bool(self._offers)
+
+    def extend(self, offers: Iterable[Offer]) -> None:
+        self._offers.extend(offers)
+
+    def clear(self) -> None:
+        self._offers.clear()
+
+    def start_sending(self) -> bool:
+        if self._is_sending or not self.has_ready_offer:
+            return False
+        self._is_sending = True
+        self._background.spawn(self._send_all())
+        return True
+
+    async def _send_all(self) -> None:
+        try:
+            while self.has_ready_offer:
+                self._current = self._offers.popleft()
+                await self._send(self._current)
+        finally:
+            self._is_sending, self._current = False, None
+            self._on_stopped()
+
+
+class Capacity(NamedTuple):
+    """The limits that a worker has announced in `hello` and `resize`."""
+
+    total: int = 0
+    reserve: int = 0
+    normal_reserved_slots: int = 0
+
+    @property
+    def slots(self) -> int:
+        return self.total - self.reserve
+
+    def with_reserve_of_at_most(self, reserve_max: int) -> Capacity:
+        reserve = min(self.reserve, reserve_max)
+        return self._replace(total=self.slots + reserve, reserve=reserve)
+
+    def free(self, owned: int) -> int:
+        return max(0, self.total - owned)
+
+    def excess(self, owned: int) -> int:
+        return max(0, owned - self.total)
+
+    def free_for_urgent(self, owned_urgent: int) -> int | None:
+        if not self.normal_reserved_slots:
+            return None
+        return max(0, self.total - self.normal_reserved_slots - owned_urgent)
+
+    def worth_claiming(self, owned: int) -> int:
+        """Returns how many tasks to request. To save claims, it is 0 until at least half of the reserve is empty."""
+        free = self.total - owned
+        return free if free > 0 and 2 * free >= self.reserve else 0

@@ -11,9 +11,9 @@ from msgspec import Raw
 
 from tasks_app.contract import server_frames as frames
 from tasks_app.contract.declarations import Message
+from tasks_app.contract.limits import decode_tags
 from tasks_app.contract.server_frames import CancelReason as CancelReason
 from tasks_app.contract.server_frames import RevokeReason as RevokeReason
-from tasks_app.contract.tags import decode_tags
 from tasks_app.contract.worker_frames import encode, raw
 from tasks_app.domain.core.records.origins import origin_of
 from tasks_app.instants import format_rfc3339

@@ -13,11 +13,11 @@ from django.db import connection
 from django.db.models import Count
 
 from bench.admin_pages.growth import Case
-from orbit_project.serving.admission.throttle import Throttle
+from orbit_project.serving.admission import Throttle
 from orbit_project.serving.subscriptions.subscribers import Subscribers
 from orbit_project.serving.subscriptions.subscription import Subscription
 from tasks_app import ids
-from tasks_app.api.requests.feed_cursors import feed_start
+from tasks_app.api.requests.cursors import feed_start
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.audit import SYSTEM

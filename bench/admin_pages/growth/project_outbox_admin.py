@@ -11,7 +11,7 @@ from django.test import Client
 from bench.admin_pages.growth import Case
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import reference_of
-from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
+from orbit_sdk.contrib.django.results.stored_tasks import orbit_tables
 
 ENTRIES = "/admin/orbit_outbox/outboxentry/"
 REFUSED_COUNT = 20

@@ -20,8 +20,8 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
-from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
-from orbit_sdk.contrib.django.worker.refusals import find_refusals
+from orbit_sdk.contrib.django.worker.admin_mail import find_refusals
+from orbit_sdk.contrib.django.worker.failures import FailedEntries
 
 TASK = SubmitTask("default", "history", None)
 

@@ -12,7 +12,7 @@ from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState, OutboxTag
 from orbit_sdk.contrib.django.outbox.entries import digest_of
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 
 _BATCH_ENTRIES = 5000
 

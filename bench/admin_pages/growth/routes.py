@@ -12,7 +12,7 @@ from django.test import Client
 from bench.admin_pages.growth import Case, _tenant
 from lifecycle_app.domain import delivery, metering
 from lifecycle_app.models import LifecycleTask, StorageNode
-from tasks_app.api.description.examples import EXAMPLES, YOUR_ID
+from tasks_app.api.description.openapi import EXAMPLES, YOUR_ID
 from tasks_app.api.views.docs_views import full_document
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import statistics

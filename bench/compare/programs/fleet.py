@@ -31,8 +31,8 @@ def task_function(module: str, name: str) -> Callable[[int], None]:
 
 def slow_down_prefetching() -> None:
     """Orbit's worker prefetches only short tasks, so its periods must grow with the tasks of a slowed simulation."""
-    from orbit_sdk.worker.session import reserve  # The other systems must not load the SDK.
+    from orbit_sdk.worker.session import offers  # The other systems must not load the SDK.
 
-    for name in dir(reserve):
+    for name in dir(offers):
         if "_SECONDS" in name:
-            setattr(reserve, name, getattr(reserve, name) * int(os.environ["COMPARE_SLOWDOWN"]))
+            setattr(offers, name, getattr(offers, name) * int(os.environ["COMPARE_SLOWDOWN"]))

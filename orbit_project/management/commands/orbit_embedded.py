@@ -55,8 +55,8 @@ from django.db import OperationalError, connection
 from django.db.models.signals import pre_migrate
 
 from orbit_project.config.configuration import EMBEDDED_DATABASE_CONNECTIONS
-from orbit_project.config.login_keys import LoginKey
-from orbit_project.config.traces import start_tracing_if_enabled
+from orbit_project.config.logs import start_tracing_if_enabled
+from orbit_project.config.setting_values import LoginKey
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.maintenance import catch_up
 from orbit_project.serving.roles import ROLES, compose
@@ -65,12 +65,10 @@ from tasks_app.databases.login_watch import lasting_refusal, watch_login
 from tasks_app.databases.pool import SHRINK_SECONDS, pooling
 from tasks_app.domain import audit
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tenants.project_credentials import objections_to_project, renewal, set_up_project
-from tasks_app.domain.tenants.project_outboxes import ProjectOutbox
-from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, is_recovering
-from tasks_app.domain.upkeep.identity import database_id
+from tasks_app.domain.tenants.projects import ProjectOutbox, objections_to_project, renewal, set_up_project
+from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, database_id, is_recovering
 from tasks_app.management.arguments import as_command_errors
-from tasks_app.management.credential_files import refresh_policy
+from tasks_app.management.secret_files import refresh_policy
 from tasks_app.models import Application
 from tasks_app.observability import task_metrics
 from tasks_app.observability.database_messages import safe_message

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from orbit_project.operators_site.one_time_login import make_link
+from orbit_project.operators_site.logins import make_link
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 

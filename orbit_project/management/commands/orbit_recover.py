@@ -27,7 +27,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.lost_tasks import Entry
 from tasks_app.domain.recovery.period import Fate
-from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, objection_to_outbox
+from tasks_app.domain.tenants.projects import ProjectOutbox, objection_to_outbox
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339
 from tasks_app.management import arguments

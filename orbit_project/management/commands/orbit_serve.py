@@ -17,10 +17,9 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import OperationalError, connection
 
 from orbit_project.config.configuration import NODE_ID_LENGTH_MAX, PROCESS_LENGTH, PROCESSES_MAX, ConfigurationError
+from orbit_project.config.logs import start_tracing_if_enabled
 from orbit_project.config.setting_values import Address, parse_address
-from orbit_project.config.traces import start_tracing_if_enabled
-from orbit_project.serving.processes.handover import Receiver
-from orbit_project.serving.processes.supervisor import Supervisor
+from orbit_project.serving.processes.supervisor import Receiver, Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
 from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of

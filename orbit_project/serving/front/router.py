@@ -13,8 +13,7 @@ from weakref import WeakValueDictionary
 from django.core.wsgi import get_wsgi_application
 
 from orbit_project.serving import server_limits, telemetry
-from orbit_project.serving.admission.callers import Callers
-from orbit_project.serving.admission.throttle import Kind, Throttle
+from orbit_project.serving.admission import Callers, Kind, Throttle
 from orbit_project.serving.front.long_polls import LongPolls, parse_wait
 from orbit_project.serving.front.pooled_wsgi import run_or_stream_wsgi, run_wsgi
 from orbit_project.serving.http import refusals

@@ -25,7 +25,7 @@ from lifecycle_app.limits import NODE_CONNECTIONS_MAX
 from orbit_project.config.configuration import Configuration
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http import refusals
-from orbit_project.serving.processes.handover import Receiver
+from orbit_project.serving.processes.supervisor import Receiver
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from orbit_project.serving.sockets.http_channel import OrbitChannel, OrbitRequest
 from orbit_project.serving.sockets.library_hooks import require_hooks

@@ -16,7 +16,7 @@ from tasks_app import errors
 from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.observability.telemetry import database_failed
 from tasks_app.runtime.threads import PoolSaturated
-from tasks_app.wire import handshakes
+from tasks_app.wire import headers
 
 _CLOSE_CODES: Final[dict[type[Exception], CloseCode]] = {
     errors.InvalidArgument: CloseCode.INVALID,
@@ -53,10 +53,10 @@ class EventConsumer(AsyncWebsocketConsumer):
         await self.close(code.value, reason)
 
     async def _subscribe(self) -> Subscription:
-        if handshakes.has_foreign_origin(self.scope):
+        if headers.has_foreign_origin(self.scope):
             reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
             raise errors.PermissionDenied(reason)
-        if not (token := handshakes.bearer_token(self.scope)):
+        if not (token := headers.bearer_token(self.scope)):
             raise errors.Unauthenticated()
         address, _ = self.scope["client"]
         query_string = self.scope["query_string"].decode("latin-1")

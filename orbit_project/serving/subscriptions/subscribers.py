@@ -1,4 +1,8 @@
-"""Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop."""
+"""Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop.
+
+The feed is read once for a group of subscribers, so that many subscribers do not mean many queries. One page covers
+what any member may need, and each member picks its own messages from it.
+"""
 
 import asyncio
 import math
@@ -6,19 +10,21 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
 from lifecycle_app.domain import status_feed
 from orbit_project.serving import server_limits, telemetry
-from orbit_project.serving.admission.throttle import Kind, Throttle
+from orbit_project.serving.admission import Kind, Throttle
 from orbit_project.serving.front.long_poll_changes import changed
 from orbit_project.serving.front.long_polls import Key, LongPolls, Wait
-from orbit_project.serving.subscriptions import shared_reads
-from orbit_project.serving.subscriptions.subscription import Subscription
-from tasks_app.errors import Unavailable
-from tasks_app.limits import REFUSAL_SECONDS
+from orbit_project.serving.subscriptions.subscription import Page, Subscription
+from tasks_app.domain.queries import event_feed
+from tasks_app.domain.tenants.credentials import authenticate_again
+from tasks_app.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
+from tasks_app.limits import PAGE_LIMIT_MAX, REFUSAL_SECONDS
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.shares import may_take
 from workers_app.hint_relay import HintRelay
@@ -27,6 +33,8 @@ DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
 # Subscribers who want no task events must not be woken by them, so they wait with this kind, which `changed` ignores.
 _NO_EVENTS: Final = "no events"
+
+Outcomes = dict[Subscription, list[str] | Exception]
 
 
 class Subscribers:
@@ -44,7 +52,7 @@ class Subscribers:
         self._waits = LongPolls(pool, _changed, relay.pace)
         self._counts: Counter[str] = Counter()  # by application
         self._read_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[shared_reads.Outcomes]]] = {}
+        self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[Outcomes]]] = {}
 
     async def start(self) -> None:
         self._relay.subscribe(self._waits.hint)
@@ -72,7 +80,7 @@ class Subscribers:
             self._counts -= Counter([application_id])
 
     async def read(self, subscription: Subscription) -> list[str]:
-        key = shared_reads.group_key(subscription)
+        key = group_key(subscription)
         if key not in self._next_reads:
             reading = asyncio.create_task(self._read_group(key, subscription.principal.application_id))
             self._next_reads[key] = ([], reading)
@@ -84,7 +92,7 @@ class Subscribers:
             raise outcome
         return outcome
 
-    async def _read_group(self, key: Hashable, application_id: str) -> shared_reads.Outcomes:
+    async def _read_group(self, key: Hashable, application_id: str) -> Outcomes:
         """An application's groups take turns, which leaves threads for its requests."""
         async with self._read_locks.setdefault(application_id, asyncio.Lock()):
             admitted = asyncio.Event()
@@ -92,7 +100,7 @@ class Subscribers:
             await admitted.wait()
             group, _ = self._next_reads.pop(key)  # Until now, further subscribers could join the group.
             try:
-                return await self.pool.run(partial(shared_reads.read, group), key=application_id)
+                return await self.pool.run(partial(read_for_group, group), key=application_id)
             except Exception as error:  # Each subscriber that is still connected reports it.
                 return dict.fromkeys(group, error)
 
@@ -129,3 +137,59 @@ def _has_new_statuses(key: Key, waits: Sequence[Wait]) -> bool:
         return True
     # `changed` does find a status that has a position, but only for the kind "events".
     return kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, position)
+
+
+def read_for_group(group: Sequence[Subscription]) -> Outcomes:
+    """Returns each subscriber's next messages, or the error that ends it. It checks the credentials again."""
+    principals = authenticate_again({subscription.principal.credential_id for subscription in group})
+    outcomes: Outcomes = {}
+    for subscription in group:
+        try:
+            subscription.authorize(principals.get(subscription.principal.credential_id))
+        except (Unauthenticated, PermissionDenied) as refusal:
+            outcomes[subscription] = refusal
+    allowed = [subscription for subscription in group if subscription not in outcomes]
+    if allowed:
+        page = _page_for(allowed)
+        for subscription in allowed:
+            outcomes[subscription] = _next_messages(subscription, page)
+    return outcomes
+
+
+def _next_messages(subscription: Subscription, page: Page) -> list[str] | InvalidArgument:
+    try:
+        if subscription.is_behind:
+            subscription.require_no_gap()
+    except InvalidArgument as gap:
+        return gap
+    return subscription.advance(page)
+
+
+def group_key(subscription: Subscription) -> Hashable:
+    """Subscribers at the end of the feed can share a page. One that is behind shares only at exactly its place."""
+    namespace_id = subscription.principal.namespace_id
+    kinds = subscription.with_events, subscription.with_operations
+    if subscription.is_behind:
+        return namespace_id, kinds, subscription.place
+    # A page is read with the earliest `since` in its group. So subscribers who skip the old entries get their own
+    # group, or they would wait while those entries are read for a subscriber who wants them.
+    skips_history = bool(subscription.place.since)
+    return namespace_id, kinds, skips_history
+
+
+def _page_for(group: Sequence[Subscription]) -> Page:
+    first = group[0]  # All members have the same namespace, and want the same kinds of entries.
+    after = min(subscription.place.position for subscription in group)
+    since = min(subscription.place.since for subscription in group)
+    scopes = [subscription.principal.queue_scope for subscription in group]
+    sees_all_queues = None in scopes
+    scope = None if sees_all_queues else frozenset[str]().union(*filter(None, scopes))
+    reader = replace(first.principal, queue_scope=scope)
+    if first.with_operations:
+        entries, end = status_feed.read_feed(
+            reader, after=after, limit=PAGE_LIMIT_MAX, since=since, with_events=first.with_events
+        )
+        return Page(reader, entries, end)
+    if first.with_events:
+        return Page(reader, *event_feed.read_feed(reader, after=after, limit=PAGE_LIMIT_MAX, since=since))
+    return Page(reader, entries=(), end=after)

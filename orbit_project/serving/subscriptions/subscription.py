@@ -8,11 +8,11 @@ from typing import Any, Final
 from lifecycle_app.domain import notifications, status_feed
 from lifecycle_app.models import Notification
 from orbit_project.event_protocol import DEPTH_QUEUES_MAX, DEPTH_SECONDS, MessageType
-from tasks_app.api.requests.feed_cursors import Start, feed_cursor, feed_start, require_no_gap
+from tasks_app.api.requests.cursors import Start, feed_cursor, feed_start, require_no_gap
 from tasks_app.api.requests.query import parse_query
 from tasks_app.api.responses import envelope
 from tasks_app.api.responses.documents import event_document
-from tasks_app.domain.queries import event_feed, feed_gaps
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.queries.event_feed import Place
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tenants import queues
@@ -85,7 +85,7 @@ class Subscription:
         self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
         if not self.with_events and not self.is_behind:
             # A client may test its cursor with `GET /v1/events`. The events that it has declined are no gap.
-            self._complete_from = max(self._complete_from, feed_gaps.start_of_day(process_now_us()))
+            self._complete_from = max(self._complete_from, event_feed.start_of_day(process_now_us()))
         if self.are_depths_due:
             messages += self._changed_depths()
         return messages

@@ -36,8 +36,14 @@ from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.tasks.parameters import NO_PARAMETERS
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.tags import Tags
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
-from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
+from orbit_sdk.worker.handling.flows import (
+    FLOW_HANDLER,
+    FLOW_VERSION,
+    GROUP_PARTS_MAX,
+    FlowTooLarge,
+    is_larger,
+    shortened,
+)
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 lazy from orbit_sdk.app.tasks import AppTask
 

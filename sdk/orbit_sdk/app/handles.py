@@ -5,15 +5,14 @@ from typing import Any, NamedTuple, cast
 
 from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.client.async_polling import poll_task
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER
-from orbit_sdk.worker.handling.large_flows import full_result
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, full_result
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 

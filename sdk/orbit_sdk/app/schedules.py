@@ -20,8 +20,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.calls import NO_TENANTS, Scope
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedule_refresh import DeclaredTask
-from orbit_sdk.tasks.schedules import TaskPlan, task_name_in_errors
+from orbit_sdk.tasks.schedules import DeclaredTask, TaskPlan, task_name_in_errors
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 lazy from orbit_sdk.app.app import App
 lazy from orbit_sdk.app.tasks import AppTask

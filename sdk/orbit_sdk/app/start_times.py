@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from orbit_sdk.encoding.instants import seconds_of
+from orbit_sdk.encoding.text_forms import seconds_of
 from orbit_sdk.errors import ConfigError, InvalidArgument
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import HORIZON

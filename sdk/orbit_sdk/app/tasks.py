@@ -33,9 +33,8 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks import execution
-from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.call_types import CallTypes
-from orbit_sdk.tasks.calls import CallBuilder, Outgoing, Scope
+from orbit_sdk.tasks.calls import CallBuilder, Calls, Outgoing, Scope, for_each_call
 from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions, cleared_by

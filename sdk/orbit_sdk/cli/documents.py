@@ -16,8 +16,7 @@ from typing import Any, cast
 from typer import BadParameter
 
 from orbit_sdk.cli.session import session
-from orbit_sdk.encoding.json_files import parse_document, split_lines
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, parse_document, split_lines
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask

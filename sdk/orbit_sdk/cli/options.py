@@ -1,10 +1,17 @@
-"""Options that commands of several groups take."""
+"""Options that commands of several groups take, and the limits of queues and fairness keys."""
 
 import math
+import re
 from threading import TIMEOUT_MAX
 from typing import Annotated
 
 from typer import Argument, BadParameter, Option
+
+from orbit_sdk.client.blocking import UNSET, Unset
+from orbit_sdk.models.queues import RATE_FORM, StartRate, read_rate
+
+_NO_LIMIT = "none"
+_COUNT = re.compile(r"\d{1,18}", re.ASCII)
 
 
 def normalized_id(value: str) -> str:
@@ -50,3 +57,27 @@ TagFilter = Annotated[list[str] | None, Option("--tag", help="Only tasks with th
 Limit = Annotated[int, Option(min=1, max=200)]
 Cursor = Annotated[str | None, Option(help="Cursor from the previous page.")]
 NewPriority = Annotated[int | None, Option(help="New priority (default: unchanged).")]
+
+
+def parse_count(text: str | None, option: str) -> int | None | Unset:
+    """Parse an option's number. Return UNSET (keep the limit) if it was omitted, and None (no limit) for `none`."""
+    if text is None:
+        return UNSET
+    text = text.strip().lower()
+    if text == _NO_LIMIT:
+        return None
+    if _COUNT.fullmatch(text) is None:
+        raise BadParameter(f"must be a whole number of 0 or more, or {_NO_LIMIT}", param_hint=option)
+    return int(text)
+
+
+def parse_rate(text: str | None, option: str) -> StartRate | None | Unset:
+    """Like `parse_count`, for a start rate. The server checks the ranges."""
+    if text is None:
+        return UNSET
+    if text.strip().lower() == _NO_LIMIT:
+        return None
+    rate = read_rate(text)
+    if rate is None:
+        raise BadParameter(f"must be {RATE_FORM}, or {_NO_LIMIT}", param_hint=option)
+    return rate

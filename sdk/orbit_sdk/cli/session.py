@@ -1,6 +1,8 @@
 """The state that all commands share: the global options, the client, and how results are printed.
 
 A `Session` here is one run of the command line, and not a worker's session on the server.
+
+Where the terminal is too narrow for a table, each row is printed as a block, so that nothing is cut off.
 """
 
 import codecs
@@ -9,14 +11,17 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from datetime import datetime
 from functools import cached_property
 from typing import Any, TextIO, TypeVar
 
-from rich.console import Console
+from rich.cells import cell_len
+from rich.console import Console, Group, RenderableType
+from rich.padding import Padding
+from rich.table import Table
 from rich.text import Text
 
 from orbit_sdk.cli.project import Project
-from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.discovered import DiscoveredCredentials
@@ -24,12 +29,15 @@ from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
-from orbit_sdk.encoding.terminal_text import escape_line, escape_text, escape_to_ascii
+from orbit_sdk.encoding.safe_text import escape_line, escape_text, escape_to_ascii
 from orbit_sdk.encoding.wire import Call, Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost, OrbitError
 
 T = TypeVar("T")
 Rows = Iterable[Sequence[object]]
+
+_GAP = 2  # columns between two cells, and how far the lines of a block are indented
+NOTHING = "-"
 
 
 class ExitCode(enum.IntEnum):
@@ -176,3 +184,32 @@ def print_json(value: Any, stream: TextIO) -> None:
 
 
 session = Session()
+
+
+def cell_text(value: object) -> str:
+    """Format a value as one line, with the characters escaped that a terminal would interpret."""
+    if value is None:
+        return NOTHING
+    if isinstance(value, datetime):
+        return value.strftime("%Y-%m-%d %H:%M:%SZ")
+    return escape_line(str(value).replace("\t", " ").replace("\n", " "))
+
+
+def render_table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
+    """The rows for a terminal of `width` columns. A cell of Chinese text takes two columns a character."""
+    texts = [[cell_text(cell) for cell in row] for row in rows]
+    if not texts:
+        return Text("nothing", style="dim")
+    widest = [max(map(cell_len, column)) for column in zip(headers, *texts, strict=True)]
+    if sum(widest) + _GAP * (len(widest) - 1) > width:
+        return Group(*(_block(headers, row) for row in texts))
+    table = Table(*headers, box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="bold")
+    for row in texts:
+        table.add_row(*map(Text, row))
+    return table
+
+
+def _block(headers: Sequence[str], row: Sequence[str]) -> Group:
+    rest = [f"{header} {cell}" for header, cell in zip(headers[1:], row[1:], strict=True) if cell not in ("", NOTHING)]
+    heading = Text(row[0], style="bold", overflow="fold")
+    return Group(heading, Padding(Text(" · ".join(rest), overflow="fold"), (0, 0, 0, _GAP)))

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from orbit_sdk.contract.generated_keys import repeating_task_of
+from orbit_sdk.contract.idempotency_keys import repeating_task_of
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
 from orbit_sdk.encoding.wire import Answer, Call, Query, get, long_poll, query_of
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse

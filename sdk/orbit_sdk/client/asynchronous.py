@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, Self, TypeVar
 
-from orbit_sdk.client import event_sockets, feed_starts
+from orbit_sdk.client import event_sockets, subscriptions
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking import OrbitClient
@@ -132,8 +132,8 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         called_at = time.monotonic()
 
         async def items() -> AsyncIterator[T]:
-            page = await self._drive(feed_starts.read_now(self._close_detector()))
-            async for item in items_after(feed_starts.time_before(page, time.monotonic() - called_at)):
+            page = await self._drive(subscriptions.read_now(self._close_detector()))
+            async for item in items_after(subscriptions.time_before(page, time.monotonic() - called_at)):
                 yield item
 
         return items()

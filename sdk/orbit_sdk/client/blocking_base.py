@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Self, TypeVar
 
-from orbit_sdk.client import feed_starts
+from orbit_sdk.client import subscriptions
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.discovered import Nodes
@@ -91,9 +91,9 @@ class BlockingBase(BaseClient[Transport]):
             call = page.next_call
 
     def _from_now(self, items_after: Callable[[str], Iterator[T]], *, with_operations: bool = False) -> Iterator[T]:
-        page = self._drive(feed_starts.read_now(self._close_detector()))
+        page = self._drive(subscriptions.read_now(self._close_detector()))
         # A cursor does not skip the status changes that nobody has read, but a time does.
-        return items_after(feed_starts.time_before(page, 0) if with_operations else page.next_cursor)
+        return items_after(subscriptions.time_before(page, 0) if with_operations else page.next_cursor)
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
         while True:

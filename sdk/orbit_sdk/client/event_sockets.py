@@ -10,8 +10,8 @@ from typing import Any
 from websockets.asyncio.client import connect as async_connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
-from orbit_sdk.client.proxies import proxy_errors, proxy_for
 from orbit_sdk.client.subscriptions import Subscription
+from orbit_sdk.client.transport import proxy_errors, proxy_for
 from orbit_sdk.contract.version import USER_AGENT
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames, Secret

@@ -12,11 +12,10 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from orbit_sdk.client import slot_waits
-from orbit_sdk.client.wait_reasons import awaited
 from orbit_sdk.contract.limits import WAIT_MS_MAX
 from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
-from orbit_sdk.models.tasks import Task
+from orbit_sdk.models.tasks import Task, Waiting, describe_wait
 from orbit_sdk.states import TaskState
 
 T = TypeVar("T")
@@ -29,6 +28,29 @@ OUTAGE_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a se
 OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after the wait's time limit
 SHORTEST_PAUSE_SECONDS = 0.02  # between the first polls of a wait that cannot use a long poll
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
+
+# The keys are the values that the API gives as `waiting.reason`.
+_AWAITED = {
+    "WAITS": "a time, a signal or its child tasks",
+    "SEQUENCE": "an earlier task of its sequence",
+    "SNOOZED": "its snooze to end",
+    "NOT_DUE": "its scheduled time",
+    "YIELD_DELAY": "another task to go first",
+    "QUEUE_PAUSED": "its queue to be resumed",
+    "HANDLER_PAUSED": "its task function to be resumed",
+    "KEY_PAUSED": "its fairness key to be resumed",
+    "QUEUE_HELD": "the hold on its queue to end",
+    "KEY_HELD": "the hold on its fairness key to end",
+    "NO_COMPATIBLE_WORKER": "a worker that can run it",
+    "KEY_LIMIT": "a running task with its fairness key to end",
+    "KEY_START_RATE": "its fairness key's start rate to allow it",
+    "APPLICATION_LIMIT": "a running task of its application to end",
+    "QUEUE_LIMIT": "a running task in its queue to end",
+    "RESOURCE_KEY": "its resource key to be released",
+    "START_RATE": "the start rate to allow it",
+    "NO_FREE_WORKER": "a free worker",
+    "BEHIND_OTHERS": "its turn in the queue",
+}
 
 
 def jittered(failures: int, *, first: float, longest: float) -> float:
@@ -148,3 +170,15 @@ def wait_timeout(task_id: str, task: Task, seconds: float) -> WaitTimeout:
     held_back_by = None if task.waiting is None else task.waiting.reason
     waits_for = None if task.waiting is None else awaited(task.waiting)
     return WaitTimeout(task_id, str(task.state), seconds, held_back_by=held_back_by, waits_for=waits_for)
+
+
+def awaited(waiting: Waiting) -> str | None:
+    """The words that follow "waiting for", or None if this version of the SDK does not know the reason."""
+    detail = waiting.detail
+    # The task itself has asked to wait, and the detail says for what, as in "signal approved or its child tasks".
+    if waiting.reason == "WAITS" and isinstance(detail, dict):
+        signals = detail.get("signals", ())
+        conditions = describe_wait(signals, children="children_left" in detail, until=detail.get("until"))
+        if conditions:
+            return conditions
+    return _AWAITED.get(waiting.reason)

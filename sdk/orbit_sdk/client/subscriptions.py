@@ -1,12 +1,18 @@
-"""Keeps the state of an event subscription across connections. It does no I/O, so both clients use it."""
+"""Keeps the state of an event subscription across connections. Both clients use it.
+
+`after="now"` becomes a fixed start, so that a listener misses nothing. An iterator sends no request until its first
+item is needed, and "now" would then be too late. The blocking client therefore asks for the start at once. The async
+client cannot, so it later converts its call's time to the server's.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import UTC, timedelta
 from typing import Any
 from urllib.parse import urlencode
 
 from orbit_sdk.client import answers, repeating
-from orbit_sdk.client.feed_starts import NOW
+from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.encoding.wire import Call, query_of
@@ -17,6 +23,8 @@ from orbit_sdk.models.queues import QueueDepth
 
 type Pushed = Event | OperationEvent | QueueDepth
 _MODELS = {"task.event": Event, "operation.status": OperationEvent, "queue.depth": QueueDepth}
+
+NOW = "now"
 
 
 @dataclass(frozen=True)
@@ -73,3 +81,17 @@ class Subscription:
     def _require_open(self) -> None:
         if self.was_closed():
             raise ConnectionLost("the client was closed")
+
+
+def read_now(was_closed: Callable[[], bool]) -> Script[EventPage]:
+    return until_answered(answers.events(NOW, limit=1, wait_ms=None), was_closed)
+
+
+def time_before(page: EventPage, seconds: float) -> str:
+    """Return the start that lies `seconds` before the page of `read_now` was read.
+
+    The in-memory Orbit reports no time, so its cursor is returned.
+    """
+    if page.read_at is None:
+        return page.next_cursor
+    return f"{page.read_at.astimezone(UTC) - timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%S.%f}Z"

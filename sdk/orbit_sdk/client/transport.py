@@ -6,21 +6,28 @@ defaults. Orbit needs none of those, and they would take half of the time that a
 Each request is sent inside `HiddenFrames`, which removes the stack frames of httpx2 from tracebacks, because their
 variables hold the token. `Pools.route` chooses the connection pool. If too many long polls are open, it replaces the
 request with a plain read, and asks for a pause before that is sent.
+
+Each kind of request has its own connections, so that long and bulky ones never hold up short ones. A *long poll* asks
+the server to wait for a change. A *short poll* is the plain read that replaces it when too many are open. A *bulky*
+request has a large body or acts on many tasks. Every other request is *short*.
 """
 
 import asyncio
 import os
 import ssl
+import threading
 import time
-from collections.abc import Callable
-from contextlib import aclosing, closing
+from collections.abc import Callable, Iterator
+from contextlib import aclosing, closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 lazy import httpx2
 
-from orbit_sdk.client.pools import Pools
-from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.contract.limits import KIB
 from orbit_sdk.contract.version import USER_AGENT
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames
@@ -28,6 +35,19 @@ from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
 
 PoolT = TypeVar("PoolT")
+
+SHORT_REQUESTS_MAX = 100
+BULKY_REQUESTS_MAX = 20
+LONG_POLLS_MAX = 100
+SHORT_POLLS_MAX = 4
+IDLE_CONNECTIONS_MAX = 20  # in each pool
+BULKY_BYTES = 64 * KIB
+SHORT_POLL_SECONDS = 1.0
+_BULK_ACTIONS = "/v1/tasks:"  # the prefix of paths such as /v1/tasks:cancel
+
+# For each scheme, the prefixes of the `*_PROXY` variables that apply. The first one that is set wins.
+_VARIABLES = {"http": ("http", "all", "ws"), "https": ("https", "all", "wss")}
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class Transport(Protocol):
@@ -164,3 +184,63 @@ class AsyncHttpTransport:
     async def close(self) -> None:
         for pool in self._pools.get().all:
             await pool.aclose()
+
+
+class Pools[PoolT]:
+    def __init__(self, create: Callable[..., PoolT]) -> None:
+        self.all = [
+            create(limits=httpx2.Limits(max_connections=size, max_keepalive_connections=IDLE_CONNECTIONS_MAX))
+            for size in (SHORT_REQUESTS_MAX, BULKY_REQUESTS_MAX, LONG_POLLS_MAX, SHORT_POLLS_MAX)
+        ]
+        self._short, self._bulky, self._long_polls, self._short_polls = self.all
+        self._free_long_polls = threading.Semaphore(LONG_POLLS_MAX)
+
+    @contextmanager
+    def route(self, request: Request) -> Iterator[tuple[PoolT, Request, float]]:
+        """Yield the pool, the request to send through it, and the seconds to pause first.
+
+        Long polls are limited, because they could otherwise use up the file descriptors. One beyond the limit becomes a
+        pause and a plain read. If it waited for a connection instead, it would see nothing until another poll ended.
+        """
+        if not request.wait_seconds:
+            is_bulky = request.path.startswith(_BULK_ACTIONS) or len(request.body or b"") > BULKY_BYTES
+            yield self._bulky if is_bulky else self._short, request, 0.0
+        elif self._free_long_polls.acquire(blocking=False):
+            try:
+                yield self._long_polls, request, 0.0
+            finally:
+                self._free_long_polls.release()
+        else:
+            query = tuple((name, "0" if name == "wait_ms" else value) for name, value in request.query)
+            yield self._short_polls, replace(request, query=query), min(SHORT_POLL_SECONDS, request.wait_seconds)
+
+
+def proxy_for(url: str) -> str | None:
+    """Return the URL of the proxy for a node's http(s) URL, or None for a direct connection. Raises ConfigError."""
+    parts = urlsplit(url)
+    proxies = {prefix: value.strip() for prefix, value in getproxies().items()}
+    prefix = next((prefix for prefix in _VARIABLES[parts.scheme] if proxies.get(prefix)), None)
+    if prefix is None or _is_exempt(parts.hostname or "", parts.port or _DEFAULT_PORTS[parts.scheme]):
+        return None
+    address = proxies[prefix] if "://" in proxies[prefix] else f"http://{proxies[prefix]}"
+    try:
+        httpx2.Proxy(address)
+    except httpx2.InvalidURL, ValueError:  # their messages may quote the proxy's password
+        raise ConfigError(f"{prefix.upper()}_PROXY is not a valid proxy URL") from None
+    return address
+
+
+@contextmanager
+def proxy_errors(url: str) -> Iterator[None]:
+    from websockets.exceptions import InvalidProxy  # A program that makes only HTTP requests need not load it.
+
+    try:
+        yield
+    except (ImportError, InvalidProxy) as error:  # ImportError means a SOCKS proxy without python-socks.
+        # Use only `msg`, because the full error contains the proxy's URL and password.
+        raise ConfigError(f"the proxy for {url} cannot be used: {error.msg}") from None
+
+
+def _is_exempt(host: str, port: int) -> bool:
+    bracketed = f"[{host}]" if ":" in host else host
+    return bool(proxy_bypass(host) or proxy_bypass(f"{bracketed}:{port}"))

@@ -1,13 +1,14 @@
 """Tells whether two uses of an idempotency key differ only in options, after the first task has been deleted.
 
 A digest is a hash of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
+
+Releases can derive different keys for `unique=True` from one call, which is no conflict.
 """
 
 import hashlib
 import json
+import re
 from collections.abc import Collection, Mapping
-
-from .derived_keys import is_derived
 
 # The members of a submission that a task's definition can set.
 OPTIONS = (
@@ -16,6 +17,8 @@ OPTIONS = (
 )  # fmt: skip
 _CALL = ("handler", "payload_version", "available_at", "delay_ms", "parent_task_id")
 _CALL_DIGITS, _OPTION_DIGITS = 32, 8
+
+_DERIVED = re.compile("args:[0-9a-f]{32}")
 
 
 def is_call(payload_members: Collection[str]) -> bool:
@@ -54,3 +57,7 @@ def different_options(first: str | None, second: str | None) -> list[str] | None
 
 def _hash(value: object, digits: int) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:digits]
+
+
+def is_derived(unique_key: object) -> bool:
+    return isinstance(unique_key, str) and _DERIVED.fullmatch(unique_key) is not None

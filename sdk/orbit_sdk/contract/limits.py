@@ -1,4 +1,9 @@
-"""The fixed limits that both the SDK and the server check."""
+"""The fixed limits, and the small rules and messages, on which the SDK and the server must agree."""
+
+import enum
+import json
+from collections.abc import Sequence
+from datetime import timedelta
 
 KIB = 1024
 BODY_BYTES_MAX = 384 * KIB
@@ -54,3 +59,54 @@ SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 WAIT_SIGNALS_MAX = 16  # that one wait may name
 STEPS_MAX = 1000
 STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together, not counting signals
+
+TAGS_MAX = 10  # of one submission
+# Without a limit, tags could pile up along a chain of descendants.
+INHERITED_TAGS_MAX = 40
+
+HANDLERS_MAX = 500  # in one request
+ENDINGS_MAX = 200  # in one response
+FAILURES_MAX = 100  # in one response of `/v1/failures:watch`
+# For how long failures are still recorded when no worker asks for them, and for how long a settlement is listed.
+WATCH_PERIOD = timedelta(days=30)
+
+# A deleted task leaves nothing behind by which its ID could be told from one that never existed.
+NO_SUCH_TASK = "no such task; it may have been deleted after its retention period"
+
+# How long a payload is kept after a reconciliation, for an `on_settled` task of which no worker has told Orbit yet.
+RECONCILED_HOLD = timedelta(days=1)
+CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
+ERASED_MESSAGE = "the message was erased, because the task is sensitive"
+
+JITTER_RATIO = 0.2  # A delay varies by up to this fraction in either direction.
+WITHOUT_JITTER = "8000"  # An attempt whose ID ends with this gets the unchanged delay.
+
+
+def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys([*of_parent[:INHERITED_TAGS_MAX], *own]))
+
+
+def encode_tags(tags: Sequence[str]) -> str | None:
+    return json.dumps(tags, ensure_ascii=False) if tags else None
+
+
+def decode_tags(column: str | None) -> tuple[str, ...]:
+    return () if column is None else tuple(json.loads(column))
+
+
+class EndingKind(enum.StrEnum):
+    """Why a worker must learn of an ending."""
+
+    FAILURE = "FAILURE"
+    SETTLEMENT = "SETTLEMENT"
+    CELERY = "CELERY"
+
+
+def seconds_to_next_check(waited: timedelta) -> float:
+    # The pauses double, so that a short task is erased soon and a long wait costs little.
+    return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)
+
+
+def jitter_of(attempt_id: str) -> float:
+    """Return a number from 0 to 1, from the random end of the ID. With 0.5, the delay does not change."""
+    return int(attempt_id[-4:], 16) / 0x10000

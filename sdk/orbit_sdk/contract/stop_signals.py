@@ -1,4 +1,4 @@
-"""Handles SIGTERM and SIGINT, which ask a program to shut down gracefully.
+"""Handles the signals that ask a program to shut down gracefully, and ends one whose exit takes too long.
 
 One request often arrives twice: a terminal or a service manager signals every process, and a wrapper such as `uv run`
 forwards its own copy. Signals within DUPLICATE_SECONDS of a request belong to that request.
@@ -8,6 +8,7 @@ import asyncio
 import atexit
 import math
 import os
+import queue
 import signal
 import socket
 import threading
@@ -150,3 +151,22 @@ def _ignore_duplicates_at_exit() -> None:
             case _DeferredHandler(until=until) | _Requests(duplicates=DuplicateFilter(until=until)):
                 if time.monotonic() < until:
                     signal.signal(number, signal.SIG_IGN)
+
+
+class ExitTimer:
+    """Create this before the interpreter begins to exit, because no thread can be started after that."""
+
+    def __init__(self, status: int, *, before_exit: Callable[[], None] = lambda: None) -> None:
+        self._status = status
+        self._before_exit = before_exit
+        self._seconds: queue.SimpleQueue[float] = queue.SimpleQueue()
+        threading.Thread(target=self._run, name="orbit-exit", daemon=True).start()
+
+    def start(self, seconds: float) -> None:
+        """Begin the countdown. Only the first call has an effect."""
+        self._seconds.put(seconds)
+
+    def _run(self) -> None:
+        time.sleep(self._seconds.get())
+        self._before_exit()
+        os._exit(self._status)

@@ -26,7 +26,7 @@ from .declarations import (
     range_fault,
     size,
 )
-from .tags import TAGS_MAX
+from .limits import TAGS_MAX
 
 HALT: Final = "halt"
 CONTINUE: Final = "continue"

@@ -1,5 +1,6 @@
-"""Checks the form of names, ids, revisions, integer settings and durations."""
+"""Checks the form of names, ids, revisions, integer settings and durations, and derives a task's reference."""
 
+import hashlib
 import inspect
 import math
 import re
@@ -15,6 +16,9 @@ from orbit_sdk.errors import ConfigError
 
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)
+
+_REFERENCE = re.compile(r"[0-9a-f]{32}")
+_OUTBOX_CALL_MEMBERS = {"id", "args", "kwargs", "priority"}
 
 
 def is_id(text: object) -> bool:
@@ -70,3 +74,15 @@ def checked_database(value: object, name: str) -> bool | str:
     if not isinstance(value, bool | str) or value == "":
         raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
     return value
+
+
+def reference_of(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()[:32]
+
+
+def result_id_field(payload: Any) -> dict[str, str]:
+    """Return the log field `result_id` if `payload` is that of a Django task from the outbox."""
+    if not isinstance(payload, dict) or payload.keys() - {"typed"} != _OUTBOX_CALL_MEMBERS:
+        return {}
+    result_id = payload["id"]
+    return {"result_id": result_id} if isinstance(result_id, str) and _REFERENCE.fullmatch(result_id) else {}

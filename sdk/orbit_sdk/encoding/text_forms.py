@@ -1,15 +1,22 @@
-"""Writes the text types as text, in ISO 8601 where that applies, and reads them back."""
+"""Writes UUIDs, times, durations and Decimals as text, and reads them back."""
 
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any
+from email.utils import parsedate_to_datetime
+from typing import Any, SupportsFloat
 from uuid import UUID
+
+from orbit_sdk.contract.limits import HORIZON_MS_MAX
+from orbit_sdk.errors import ConfigError
 
 # An ISO 8601 duration such as `-P1DT2H3M4.5S`. `(?=.)` rejects a bare `P`.
 _DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
+
+_RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,6})?(?P<zone>Z|[+-]\d\d:[0-5]\d)?", re.ASCII)
 
 
 def text_form(value: object) -> str:
@@ -65,3 +72,53 @@ PARSERS: Mapping[type, Callable[[str], Any]] = {
     Decimal: Decimal,
 }
 TEXT_TYPES = tuple(PARSERS)
+
+
+def parse_instant(text: str) -> datetime:
+    match = _RFC3339.fullmatch(text)
+    if match is None:
+        raise ValueError("is not an RFC 3339 time: give date, time and time zone, such as 2026-12-27T08:30:00Z")
+    if match["zone"] is None:
+        raise ValueError(f"is missing the time zone: write {text}Z for UTC, or an offset such as {text}+08:00")
+    try:
+        return datetime.fromisoformat(text).astimezone(UTC)
+    except (ValueError, OverflowError) as error:
+        raise ValueError(f"is not a valid time: {error}") from None
+
+
+def format_instant(moment: datetime) -> str:
+    if moment.tzinfo is None:
+        raise ValueError("the datetime must have a time zone")
+    return f"{moment.astimezone(UTC).replace(tzinfo=None).isoformat()}Z"
+
+
+def seconds_of(duration: float | timedelta) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def delay_ms(delay: object, name: str) -> int:
+    """Return the milliseconds from now, or 0 for a time in the past."""
+    if isinstance(delay, str):
+        delay = _read_retry_after(delay.strip(), name)
+    if isinstance(delay, datetime):
+        if delay.utcoffset() is None:
+            raise ConfigError(f"{name} must have a time zone")
+        delay = delay - datetime.now(UTC)
+    if isinstance(delay, timedelta):
+        delay = delay.total_seconds()
+    if isinstance(delay, bool) or not isinstance(delay, SupportsFloat) or math.isnan(delay):
+        raise ConfigError(f"{name} must be seconds, a timedelta, a datetime or a Retry-After header, not {delay!r}")
+    milliseconds = max(0.0, float(delay)) * 1000
+    if milliseconds > HORIZON_MS_MAX:
+        raise ConfigError(f"{name} must be at most {HORIZON_MS_MAX // 1000} seconds from now")
+    return math.ceil(milliseconds)
+
+
+def _read_retry_after(text: str, name: str) -> float | datetime:
+    if re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", text):
+        return float(text)
+    try:
+        moment = parsedate_to_datetime(text)
+    except ValueError, OverflowError:
+        raise ConfigError(f"{name} must be a number of seconds or an HTTP date, not {text!r}") from None
+    return moment.replace(tzinfo=moment.tzinfo or UTC)  # One of HTTP's date formats has no zone.

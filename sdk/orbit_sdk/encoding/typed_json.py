@@ -17,7 +17,7 @@ from itertools import cycle, repeat
 from types import NoneType, UnionType
 from typing import Annotated, Any
 
-from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.errors import ConfigError
 
 Reader = Callable[[Any], Any]

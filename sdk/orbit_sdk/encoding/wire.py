@@ -10,21 +10,26 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
+from urllib.parse import parse_qs, urljoin, urlsplit
 
 from orbit_sdk.contract.limits import BODY_BYTES_MAX, WAIT_MS_MAX
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.contract.version import MIN_SERVER_VERSION
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
 from orbit_sdk.encoding.names import is_id
-from orbit_sdk.encoding.server_age import UPGRADE_ADVICE, suggests_older_server
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.encoding.trace_context import trace_headers
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
-from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 
 Query = tuple[tuple[str, str], ...]
 _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)
 
 _GATEWAY_STATUSES = (502, 503, 504)
+
+UPGRADE_ADVICE = f"if the server is older than {MIN_SERVER_VERSION}, upgrade the server"
+_REASONS = ("is not a known field", "is not a known parameter", "no such path", "min_server_version")
+
+_ADVICE = "use the base URL of Orbit's server, such as http://127.0.0.1:8080"
 
 
 @dataclass(frozen=True)
@@ -201,3 +206,49 @@ def post[T](
 
 def without_none(document: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in document.items() if value is not None}
+
+
+def suggests_older_server(message: str) -> bool:
+    return any(reason in message for reason in _REASONS)
+
+
+def explain_response(url: str, status: int, headers: Mapping[str, str]) -> str | None:
+    """Name the likely mistake in the base URL, given a response that is not the API's. Header names are lower case."""
+    if status >= 500:
+        return None
+    if mistake := explain_path(url):
+        return mistake
+    if 300 <= status < 400 and "location" in headers:
+        return _explain_redirect(url, headers["location"])
+    if status in (200, 404) and headers.get("content-type", "").startswith("text/html"):
+        return f"the URL leads to a web page instead of Orbit's API; {_ADVICE}"
+    return None
+
+
+def explain_path(url: str) -> str | None:
+    """Call this only after a request has failed, because any path can be valid as a proxy's prefix."""
+    segments = urlsplit(url).path.rstrip("/").split("/")
+    if "admin" in segments:
+        return f"the URL is that of the admin site; {_ADVICE}, without /admin"
+    if segments[-1] == "v1":
+        return f"the URL ends with /v1, which the SDK adds itself; {_ADVICE}"
+    return None
+
+
+def is_login_page(url: str) -> bool:
+    """Whether the URL has the parameter that Django adds when it redirects to a login page."""
+    return "next" in parse_qs(urlsplit(url).query)
+
+
+def _explain_redirect(url: str, location: str) -> str:
+    try:
+        base, target = urlsplit(url), urlsplit(urljoin(url, location))
+    except ValueError:
+        return f"the URL redirects to an invalid address; {_ADVICE}"
+    # The user and the query are left out, because they can hold secrets.
+    origin = f"{target.scheme}://{target.netloc.rpartition('@')[2]}" if target.netloc else ""
+    if is_login_page(location):
+        return f"the URL redirects to the login page {origin}{target.path}, as the admin site does; {_ADVICE}"
+    if (base.scheme, target.scheme) == ("http", "https") and base.hostname == target.hostname:
+        return f"the URL redirects to HTTPS; use {origin}{base.path} as the server's URL"
+    return f"the URL redirects to {origin}{target.path}; use a URL at which Orbit's server responds without a redirect"

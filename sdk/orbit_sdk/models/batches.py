@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from orbit_sdk.contract.generated_keys import repeating_task_of
+from orbit_sdk.contract.idempotency_keys import repeating_task_of
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import Id

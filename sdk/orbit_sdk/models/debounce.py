@@ -3,18 +3,26 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, Concatenate
 
 from orbit_sdk.contract import limits
 from orbit_sdk.encoding.names import checked_duration, checked_name, string_or_function
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError, InvalidRequest
-from orbit_sdk.models.key_functions import KeyFunction
 
 _MILLISECOND = timedelta(milliseconds=1)
 _WAIT_MAX = limits.DEBOUNCE_WAIT_MS_MAX * _MILLISECOND
 _HORIZON = limits.HORIZON_MS_MAX * _MILLISECOND
+
+# With the last member alone, strict Pyright would report each parameter of a lambda as unknown.
+KeyFunction = (
+    Callable[Concatenate[Any, ...], str]
+    | Callable[Concatenate[Any, Any, ...], str]
+    | Callable[Concatenate[Any, Any, Any, ...], str]
+    | Callable[Concatenate[Any, Any, Any, Any, ...], str]
+    | Callable[..., str]
+)
 
 
 @dataclass(frozen=True, init=False)

@@ -1,5 +1,6 @@
 """Models of queues, their limits and their statistics."""
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,6 +11,10 @@ from orbit_sdk.encoding.names import Id, Revision
 from orbit_sdk.encoding.typed_json import Model, RawModel, ReadBy, TypeMismatch, read
 from orbit_sdk.models.tasks import Waiting
 from orbit_sdk.states import RetryPriority, TaskState
+
+RATE_FORM = "STARTS/PERIOD with the unit ms, s, m, h or d (such as 5/s or 100/10m)"
+_UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+_RATE = re.compile(r"(?P<starts>\d{1,18})/(?P<count>\d{1,18})?(?P<unit>ms|[smhd])", re.ASCII)
 
 
 @dataclass(frozen=True)
@@ -98,3 +103,18 @@ class QueueStats(RawModel):
     reserved: int
     start_budget: Mapping[str, Any] | None = None
     head_waiting: Waiting | None = None
+
+
+def read_rate(text: str) -> StartRate | None:
+    """Return None if the text has another form. The ranges are not checked."""
+    match = _RATE.fullmatch(text.strip())
+    if match is None:
+        return None
+    return StartRate(int(match["starts"]), int(match["count"] or 1) * _UNIT_MS[match["unit"]])
+
+
+def rate_text(rate: StartRate | None) -> str | None:
+    if rate is None:
+        return None
+    unit = next(unit for unit, unit_ms in _UNIT_MS.items() if rate.per_ms % unit_ms == 0)
+    return f"{rate.starts}/{rate.per_ms // _UNIT_MS[unit]}{unit}"

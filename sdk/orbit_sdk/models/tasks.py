@@ -1,18 +1,19 @@
 """Models of tasks: the submission, its receipt, and a task as the API shows it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Any, Literal, Self, get_args
 
+from orbit_sdk.contract import limits
+from orbit_sdk.contract.limits import TAGS_MAX
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.encoding.names import Id, Revision
-from orbit_sdk.encoding.typed_json import Model, RawModel, ReadBy
+from orbit_sdk.encoding.names import Id, Revision, checked_integer, checked_name
+from orbit_sdk.encoding.typed_json import Model, RawModel, ReadBy, read
 from orbit_sdk.encoding.wire import checked_instant, without_none
-from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.debounce import Debounce, read_debounce
-from orbit_sdk.models.tags import read_tags, tags_json
 from orbit_sdk.states import ENDS, RetryMode, TaskState
 
 SequenceOnFailure = Literal["halt", "continue"]
@@ -348,3 +349,57 @@ class Accepted:
     def deduplicated(self) -> bool:
         """Whether no task was created: the key had been accepted before, or another task held the `unique_key`."""
         return self.receipt.deduplicated
+
+
+def checked_tags(value: object, name: str = "tags") -> tuple[str, ...]:
+    if value is None:
+        return ()
+    if isinstance(value, str):
+        return (checked_name(value, name),)
+    if isinstance(value, bytes | Mapping) or not isinstance(value, Iterable):
+        raise ConfigError(f"{name} must be a string or a list of strings, not {value!r}")
+    tags = tuple(dict.fromkeys(checked_name(tag, f"{name}[{index}]") for index, tag in enumerate(value)))
+    if len(tags) > TAGS_MAX:
+        raise ConfigError(f"{name} must have at most {TAGS_MAX} different tags, not {len(tags)}")
+    # The order of a set differs between processes. Unsorted, the same code would declare a different schedule in each.
+    return tuple(sorted(tags)) if isinstance(value, set | frozenset) else tags
+
+
+def tags_json(value: object, *, place: str) -> list[str] | None:
+    try:
+        return list(checked_tags(value)) or None
+    except ConfigError as error:
+        # The message begins with the field, such as `tags[2]`.
+        field, _, reason = str(error).partition(" ")
+        raise InvalidRequest(f"{place}.{field}", reason) from None
+
+
+def read_tags(value: Any) -> Any:
+    return read(tuple[str, ...], [value] if isinstance(value, str) else value, "")
+
+
+def checked_retry(value: object, name: str) -> RetryPolicy:
+    if type(value) is int and 1 <= value <= limits.RETRY_ATTEMPTS_MAX:
+        return RetryPolicy.safe(value)
+    if not isinstance(value, RetryPolicy):
+        rule = f"a RetryPolicy or a number of attempts from 1 to {limits.RETRY_ATTEMPTS_MAX}"
+        raise ConfigError(f"{name} must be {rule}, not {value!r}")
+    ranges = {
+        "max_attempts": (1, limits.RETRY_ATTEMPTS_MAX if value.mode != RetryMode.NEVER else 1),
+        "initial_backoff_ms": (0, limits.RETRY_BACKOFF_MS_MAX),
+        "max_backoff_ms": (value.initial_backoff_ms or 0, limits.RETRY_BACKOFF_MS_MAX),
+        "multiplier": (limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
+    }
+    for member, (lowest, highest) in ranges.items():
+        if getattr(value, member) is not None:
+            checked_integer(getattr(value, member), f"{name}.{member}", lowest, highest)
+    return value
+
+
+def describe_wait(signals: Iterable[str], *, children: bool, until: str | None = None) -> str:
+    conditions = [f"signal {name}" for name in signals]
+    if children:
+        conditions.append("its child tasks")
+    if until is not None:
+        conditions.append(f"the time {until}")
+    return " or ".join(conditions)

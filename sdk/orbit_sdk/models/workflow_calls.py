@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
-from orbit_sdk.contract.generated_keys import workflow_key
+from orbit_sdk.contract.idempotency_keys import workflow_key
 from orbit_sdk.models import attempt_scope
 
 

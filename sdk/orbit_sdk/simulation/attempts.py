@@ -8,7 +8,7 @@ from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any
 
-from orbit_sdk.contract.backoff import WITHOUT_JITTER
+from orbit_sdk.contract.limits import WITHOUT_JITTER
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task

@@ -1,15 +1,20 @@
-"""Answers bulk cancels, each in one request, and the cancels that a relay delivers."""
+"""Cancels tasks: by a filter, with their descendants, or at a relay's request.
 
-from collections.abc import Callable, Mapping, Sequence
+A debounced or unique task stays while one of its calls is still wanted. A call is known by the ID of the task that it
+created, or by its reference if it has joined a unique task.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
-from orbit_sdk.contract.follow_up_keys import cause_in
+from orbit_sdk.contract.child_counts import by_outcome
+from orbit_sdk.contract.idempotency_keys import cause_in
 from orbit_sdk.models.batches import ENQUEUED_HEADER
-from orbit_sdk.simulation.merges import Calls, withdraw
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused
-from orbit_sdk.simulation.trees import cancel_descendants, cancel_tree, is_spared, stop
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
@@ -144,3 +149,140 @@ def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> 
     if cause is None or "parent_task_id" in filters:
         return False
     return (cause.state is TaskState.CANCELED or cause.cancel_requested) and _matches(cause, filters)
+
+
+def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
+    # A child that was replayed counts as its latest replay.
+    children = _inherited(store, task) + _children_and_replays(store, task)
+    return by_outcome(Counter(child.state.value for child in children if not child.replayed_as))
+
+
+def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> TaskRow:
+    """Cancel a task and its replays unless they have ended, and in either case their descendants."""
+    references = [request["call"]] if "call" in request else request.get("calls", ())
+    calls = Calls(references, [request["tag"]] if "tag" in request else request.get("tags", ()))
+    if "revision" in request:
+        latest = store.with_replays(root.task_id)[-1]
+        was_requested = latest.cancel_requested
+        store.cancel(root.task_id, request["revision"])
+        if not was_requested:  # This request has the mark of a tree from the start.
+            store.canceled_trees.add(latest.task_id)
+    elif is_spared(store, root, calls):
+        return root
+    chain = store.with_replays(root.task_id)
+    for task in reversed(chain):
+        if task.state not in ENDS:
+            stop(store, task, is_tree=True)
+        cancel_descendants(store, task, is_tree=True, tags=calls.tags)
+    latest = chain[-1]
+    is_too_late = latest.state in ENDS and latest.state is not TaskState.CANCELED
+    if request.get("require_unfinished") and is_too_late and not any(_was_reached(store, task) for task in chain):
+        raise Refused("FAILED_PRECONDITION", f"the task is {latest.state}")
+    return root
+
+
+def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
+    """Cancel an unfinished task. With `is_tree`, the cancel extends to the children that the task has yet to submit."""
+    if is_tree and task.task_id not in store.canceled_trees:
+        store.canceled_trees.add(task.task_id)
+        task.cancel_requested = False  # An earlier request is recorded again, as it now covers more.
+    store.stop(task)
+
+
+def is_spared(store: Store, task: TaskRow, calls: Calls) -> bool:
+    """Withdraw the calls that a cancel means, and return whether the task must continue."""
+    is_selected_undo = bool(task.document.get("undo")) and any(calls) and not calls.references
+    return task.state is not TaskState.CANCELED and (withdraw(store, task, calls) or is_selected_undo)
+
+
+def _was_reached(store: Store, root: TaskRow) -> bool:
+    """Whether a descendant is unfinished or was canceled."""
+    left = _children_and_replays(store, root)
+    while left:
+        task = left.pop()
+        if task.state not in ENDS or (task.state is TaskState.CANCELED and task.superseded_by is None):
+            return True
+        left += _children_and_replays(store, task)
+    return False
+
+
+def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequence[str] = ()) -> int:
+    """Cancel the unfinished descendants, and return their number.
+
+    With `is_tree`, descendants include the replays of children, and the children that `root` has inherited. A child
+    that undoes its parent's work is left out, and so is a debounced task that another call wants.
+    """
+    children_of = partial(_children_and_replays, store) if is_tree else store.children
+    left = children_of(root) + (_inherited(store, root) if is_tree else [])
+    if root.superseded_by is not None:
+        left.append(root)
+    count = 0
+    while left:
+        task = left.pop(0)
+        if task.document.get("undo") and task is not root:
+            continue
+        if "debounce" in task.document:
+            if withdraw(store, task, Calls(tags=tags), own_call=True):
+                continue
+            task = shared_task(store, task)
+        left += children_of(task)
+        if task.state not in ENDS:
+            stop(store, task, is_tree=is_tree)
+            count += 1
+    return count
+
+
+def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
+    # A replay inherits its originals' children if it has kept their steps.
+    found: list[TaskRow] = []
+    while task.replayed_from and task.first_task_id:
+        task = store.tasks[task.replayed_from]
+        found += _children_and_replays(store, task)
+    return found
+
+
+def _children_and_replays(store: Store, task: TaskRow) -> list[TaskRow]:
+    found: list[TaskRow] = []
+    generation = [child for child in store.children(task) if child.replayed_from is None]
+    while generation:
+        found += generation
+        generation = [store.tasks[child.replayed_as] for child in generation if child.replayed_as]
+    return found
+
+
+class Calls(NamedTuple):
+    """The calls of a task that a cancel means. If it names none, it means the task itself."""
+
+    references: Sequence[str] = ()
+    tags: Sequence[str] = ()
+    parent_id: str | None = None
+
+
+def shared_task(store: Store, task: TaskRow) -> TaskRow:
+    while task.superseded_by is not None:
+        task = store.tasks[task.superseded_by]
+    return task
+
+
+def calls_of(store: Store, task: TaskRow) -> dict[str, Collection[str]]:
+    """Return the tags of each call that shares the task, whether or not it was withdrawn."""
+    replaced = {other.task_id: other.tags for other in store.tasks.values() if shared_task(store, other) is task}
+    return {**replaced, **store.joined_calls.get(task.task_id, {})}
+
+
+def withdraw(store: Store, task: TaskRow, calls: Calls, *, own_call: bool = False) -> bool:
+    """Withdraw calls, and return whether others still want the work of the task."""
+    shared = shared_task(store, task)
+    joined = store.joined_calls.get(task.task_id, {})
+    means_task = not any(calls) or not joined.keys() >= set(calls.references)
+    if means_task and not own_call:
+        return False
+    tags_by_call = calls_of(store, shared)
+    for call_id, tags in tags_by_call.items():
+        is_child = calls.parent_id is not None and call_id not in joined
+        is_meant = call_id in calls.references or not set(tags).isdisjoint(calls.tags)
+        if is_meant or (is_child and store.tasks[call_id].parent_task_id == calls.parent_id):
+            store.withdrawn_calls.add(call_id)
+    if own_call:
+        store.withdrawn_calls.add(task.task_id)
+    return len(tags_by_call) > 1 and not store.withdrawn_calls.issuperset(tags_by_call)

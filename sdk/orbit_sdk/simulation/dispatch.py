@@ -6,10 +6,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.simulation.fairness import Key
-from orbit_sdk.simulation.sequences import halts, heads
-from orbit_sdk.simulation.shared_keys import waits_for_other_run
+from orbit_sdk.simulation.ordering import halts, heads, waits_for_other_run
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow
 from orbit_sdk.states import Policy, TaskState
 

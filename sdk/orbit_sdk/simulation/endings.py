@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from orbit_sdk.contract.endings import ENDINGS_MAX, EndingKind
+from orbit_sdk.contract.limits import ENDINGS_MAX, EndingKind
 from orbit_sdk.simulation.store import Store
 
 

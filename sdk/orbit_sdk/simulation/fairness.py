@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from fractions import Fraction
 from typing import Any
 
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.text_forms import format_instant
 
 Key = str | None  # None stands for the tasks without a key
 

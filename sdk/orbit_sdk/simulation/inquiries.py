@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
 
-from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.simulation.attempts import offer_of
 from orbit_sdk.simulation.autocommit import imitated_autocommit
 from orbit_sdk.simulation.store import NO_RETRIES_LEFT, Store, TaskRow, error_of
@@ -15,8 +15,8 @@ from orbit_sdk.states import TaskState
 from orbit_sdk.worker.databases.django_connections import borrowed_connections
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
-from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
+from orbit_sdk.worker.running.inquiries import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.reconciling import Answer, Finding

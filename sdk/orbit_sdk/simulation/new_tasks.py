@@ -5,8 +5,8 @@ import secrets
 from datetime import datetime, timedelta
 from typing import Any
 
+from orbit_sdk.contract.limits import tags_of_child
 from orbit_sdk.contract.outbox.rows import remaining_wait_ms
-from orbit_sdk.contract.tags import tags_of_child
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.simulation.rows import QueueRow, TaskRow
 from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, invalid

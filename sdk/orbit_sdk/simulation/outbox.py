@@ -11,8 +11,7 @@ from orbit_sdk.contract.outbox.tree_cancels import CancelRequest
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.encoding.wire import Request
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.simulation.cancellations import cancel_for_relay
-from orbit_sdk.simulation.merges import calls_of
+from orbit_sdk.simulation.cancellations import calls_of, cancel_for_relay
 from orbit_sdk.simulation.plans import StoredPlans
 from orbit_sdk.simulation.store import Store
 from orbit_sdk.simulation.submissions import Refused

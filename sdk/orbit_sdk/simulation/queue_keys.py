@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from orbit_sdk.contract import limits
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.simulation.dispatch import running_by_key
 from orbit_sdk.simulation.fairness import KeySettings
 from orbit_sdk.simulation.store import QueueRow, Store

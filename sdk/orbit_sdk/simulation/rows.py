@@ -1,10 +1,12 @@
-"""The rows of queues and tasks, whose fields have the names of the client's models."""
+"""Defines the rows of queues and tasks, and erases their sensitive payloads at the same times as the server."""
 
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any
 
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.contract.limits import ERASED_MESSAGE, RECONCILED_HOLD
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
@@ -124,3 +126,37 @@ class TaskRow:
         if self.cancel_requested:
             return TaskState.CANCELED
         return TaskState.EXPIRED if self.is_past_deadline(now) else None
+
+
+def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], now: datetime) -> None:
+    """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more.
+
+    `followed_ids` are the tasks that wait for their follow-up tasks.
+    """
+    for task in tasks.values():
+        has_secrets = task.sensitive and task.erased_at is None
+        if has_secrets and task.task_id not in followed_ids and not _needs_payload(tasks, task, now):
+            _erase(task, now)
+
+
+def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -> bool:
+    if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
+        return True
+    return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD
+
+
+def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
+    while task.replayed_as is not None:
+        task = tasks[task.replayed_as]
+    return not (task.state is TaskState.SUCCEEDED or task.dismissed or task.superseded_by)
+
+
+def _erase(task: TaskRow, now: datetime) -> None:
+    """Remove the payload, the steps' results, and the messages of progress and errors, which may quote the payload."""
+    task.document, task.erased_at = {**task.document, "payload": None}, now
+    task.steps, task.step_reconcile = dict.fromkeys(task.steps), None
+    task.progress = task.progress and {"percent": task.progress["percent"]}
+    task.error = task.error and {"code": task.error["code"], "message": ERASED_MESSAGE}
+    for attempt in task.history:
+        if "error" in attempt:
+            attempt["error"] = {"code": attempt["error"]["code"], "message": ERASED_MESSAGE}

@@ -11,22 +11,22 @@ from typing import Any
 
 from orbit_sdk.contract import celery_calls, limits
 from orbit_sdk.contract.call_digests import different_options
-from orbit_sdk.contract.endings import EndingKind
-from orbit_sdk.contract.generated_keys import is_workflow_key
+from orbit_sdk.contract.idempotency_keys import is_workflow_key
+from orbit_sdk.contract.limits import EndingKind
 from orbit_sdk.contract.outbox.rows import Position
-from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
+from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
-from orbit_sdk.simulation import replays, shared_keys
-from orbit_sdk.simulation.erasure import erase_unneeded
+from orbit_sdk.simulation import ordering, replays
 from orbit_sdk.simulation.new_tasks import new_task, resubmission_of
+from orbit_sdk.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
 from orbit_sdk.simulation.rows import QueueRow as QueueRow
 from orbit_sdk.simulation.rows import TaskRow as TaskRow
 from orbit_sdk.simulation.rows import as_json as as_json
-from orbit_sdk.simulation.sequences import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
+from orbit_sdk.simulation.rows import erase_unneeded
 from orbit_sdk.simulation.submissions import Refused, call_digest_of, digest_of, read_submission
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
@@ -230,7 +230,7 @@ class Store:
         return any(covers(task, key, enqueued_at) for covers in self.standing_cancels)
 
     def _insert(self, task: TaskRow, place: int) -> None:
-        if shared_keys.follows_stopping_task(self.tasks.values(), task):
+        if ordering.follows_stopping_task(self.tasks.values(), task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None:
             task.place = place or len(self.tasks) + 1  # A new task goes last.
@@ -249,12 +249,12 @@ class Store:
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
         if "unique_key" in document:
             self.run_maintenance()
-        return shared_keys.holder_of_key(self.tasks.values(), document, may_borrow=may_borrow)
+        return ordering.holder_of_key(self.tasks.values(), document, may_borrow=may_borrow)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
         if submission["debounce"] is not None:
             self.run_maintenance()
-        return shared_keys.replaced_by(self.tasks.values(), submission)
+        return ordering.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
         # Only the parent's running attempt or an inquiry may submit children.
@@ -320,7 +320,7 @@ class Store:
         }
 
     def start(self, task: TaskRow) -> None:
-        shared_keys.pass_unknown_tasks(self.tasks.values(), task)
+        ordering.pass_unknown_tasks(self.tasks.values(), task)
         self.begin_attempt(task)
         self.move(task, TaskState.RUNNING, "STARTED")
 
@@ -456,7 +456,7 @@ class Store:
                 task.available_at = min(task.available_at, now)
             if task.available_at > now:
                 continue
-            if not task.attempts and shared_keys.follows_stopping_task(self.tasks.values(), task):
+            if not task.attempts and ordering.follows_stopping_task(self.tasks.values(), task):
                 # It stays SCHEDULED. Its waiting time in the queue counts only from when the other task has stopped.
                 task.available_at = now
             else:

@@ -6,14 +6,13 @@ from typing import Any
 from msgspec.structs import asdict
 
 from orbit_sdk.contract import limits
-from orbit_sdk.contract.call_digests import call_digest, is_call
+from orbit_sdk.contract.call_digests import call_digest, is_call, is_derived
 from orbit_sdk.contract.declarations import between, value_faults
 from orbit_sdk.contract.decoding import Malformed, decode
-from orbit_sdk.contract.derived_keys import is_derived
 from orbit_sdk.contract.task_fields import CONTINUE, Retry, TaskRequest
-from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 

@@ -6,15 +6,14 @@ Several workers can get the same ending, so whatever follows it must be safe to 
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contract.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
-from orbit_sdk.encoding.names import Id, Revision
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.contract.limits import ENDINGS_MAX, HANDLERS_MAX, EndingKind
+from orbit_sdk.encoding.names import Id, Revision, reference_of
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, post, without_none
 from orbit_sdk.errors import (
@@ -30,10 +29,10 @@ from orbit_sdk.errors import (
     Unauthenticated,
     Unavailable,
 )
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, Cause
-from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.worker.reporting.masking.scopes import masking
 lazy from orbit_sdk.client.blocking import OrbitClient
 
@@ -230,3 +229,15 @@ class Postponed:
         for name, item in list(self._items.items()):
             if item.due_at <= time.monotonic():
                 self.attempt(name, item.enqueue)
+
+
+def restore_token_of(task: Task) -> str | None:
+    token: str | None = task.raw.get("restore_token")
+    return token
+
+
+def inheriting(restore_token: str | None) -> AbstractContextManager[None]:
+    """Return a context in which every submission has the token."""
+    if restore_token is None:
+        return nullcontext()
+    return attempt_scope.entered(attempt_scope.current()._replace(restore_token=restore_token))

@@ -18,8 +18,7 @@ from orbit_sdk.tasks.schedule_option import Schedule
 lazy from orbit_sdk.client.answers import any_object
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.client.queue_names import look_up_again
-lazy from orbit_sdk.tasks.schedule_refresh import SCHEDULE_MEMBERS
-lazy from orbit_sdk.tasks.schedules import TaskPlan
+lazy from orbit_sdk.tasks.schedules import SCHEDULE_MEMBERS, TaskPlan
 lazy from orbit_sdk.tasks.submission_rules import check_submission
 
 

@@ -10,15 +10,12 @@ from typing import Any, Protocol, Self, TypedDict
 from zoneinfo import ZoneInfo
 
 from orbit_sdk.contract import limits
-from orbit_sdk.encoding.names import checked_database, checked_duration, checked_name, string_or_function
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import checked_database, checked_duration, checked_name, reference_of, string_or_function
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
-from orbit_sdk.models.debounce import Debounce
-from orbit_sdk.models.key_functions import KeyFunction
-from orbit_sdk.models.retry_option import checked_retry
-from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
+from orbit_sdk.models.debounce import Debounce, KeyFunction
+from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask, checked_retry
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.follow_ups import can_take_calls

@@ -1,21 +1,24 @@
-"""Reads a task for Django results and App handles alike."""
+"""Reads a task, and describes a search by tag, for Django results and App handles alike."""
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import islice
+from typing import NamedTuple
 
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import NotFound
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
-from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
+from orbit_sdk.states import TaskState
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 # A task's ID begins with a time, which can be ahead of its `created_at`, but by less than this.
 _ID_LEAD = timedelta(seconds=2)
+
+CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.UNKNOWN)
 
 
 class TaskReader:
@@ -81,3 +84,20 @@ def with_shared_tasks(parent_ids: dict[str, str | None], shared_ids: Iterable[st
     untagged = dict.fromkeys(task_id for task_id in shared_ids if task_id not in parent_ids)
     their_children = dict.fromkeys(task_id for task_id, parent_id in parent_ids.items() if parent_id in untagged)
     return parent_ids | untagged | their_children
+
+
+class TagSearch(NamedTuple):
+    """The filters of a search. An empty `handlers` or `states` does not restrict the search."""
+
+    tag: str
+    limit: int
+    handlers: Sequence[str] = ()
+    states: Sequence[TaskState] = ()
+    before: Task | datetime | None = None
+
+
+class FoundTask(NamedTuple):
+    task: Task
+    attempts: list[Attempt]
+    # The HTTP API does not show references.
+    reference: str | None = None

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from orbit_sdk.contract.backoff import JITTER_RATIO, jitter_of
+from orbit_sdk.contract.limits import JITTER_RATIO, jitter_of
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.reading import TaskReader

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Collection, Iterable
 
-from orbit_sdk.contract.tags import TAGS_MAX
+from orbit_sdk.contract.limits import TAGS_MAX
 from orbit_sdk.encoding.names import checked_name, string_or_function
-from orbit_sdk.models.tags import checked_tags
+from orbit_sdk.models.tasks import checked_tags
 from orbit_sdk.tasks.keys import KeyedCall
 
 TagFunction = Callable[..., str | Iterable[str] | None]

@@ -7,8 +7,7 @@ from typing import Any
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
-from orbit_sdk.contrib.django.defining.arguments import types_of
-from orbit_sdk.contrib.django.defining.payloads import read_payload
+from orbit_sdk.contrib.django.defining.payloads import read_payload, types_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
 from orbit_sdk.simulation.attempts import LocalAttempt

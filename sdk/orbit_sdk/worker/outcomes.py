@@ -9,11 +9,10 @@ from typing import Any, Literal, SupportsFloat, cast
 lazy import msgspec
 
 from orbit_sdk.contract import limits
-from orbit_sdk.encoding.delays import delay_ms
-from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.safe_text import printable, text_of
+from orbit_sdk.encoding.text_forms import delay_ms, seconds_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.picklable import PicklableException

@@ -14,18 +14,14 @@ from dataclasses import dataclass, field
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
-from orbit_sdk.worker.connecting.handshake import Connector, WorkerRefused
-from orbit_sdk.worker.connecting.link import Link
+from orbit_sdk.worker.connecting import Connector, Link, WorkerRefused
 from orbit_sdk.worker.handling.flows import built_in_handler
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
-from orbit_sdk.worker.receiving.contexts import ContextFactory
-from orbit_sdk.worker.receiving.inbox import Inbox
-from orbit_sdk.worker.receiving.intake import Intake
+from orbit_sdk.worker.receiving import ActiveAttempts, ContextFactory, Inbox, Intake
 from orbit_sdk.worker.reporting.events import EventLog, EventQueue
 from orbit_sdk.worker.reporting.pulse import Beat, Pulse
-from orbit_sdk.worker.running.inquiry_threads import InquiryThreads
+from orbit_sdk.worker.running.inquiries import InquiryThreads
 from orbit_sdk.worker.running.lingering import LingeringAttempts
 from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.running.runners import ProcessPools, Runners
@@ -38,8 +34,7 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.blockages import BlockageMonitor
 from orbit_sdk.worker.stopping.draining import Shutdown
 from orbit_sdk.worker.stopping.exit_reports import process_exit
-from orbit_sdk.worker.stopping.reasons import Stopping
-from orbit_sdk.worker.stopping.recycling import Recycling
+from orbit_sdk.worker.stopping.reasons import Recycling, Stopping
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]

@@ -40,7 +40,7 @@ from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.stopping.leftovers import limit_exit_time
-from orbit_sdk.worker.stopping.recycling import Recycling
+from orbit_sdk.worker.stopping.reasons import Recycling
 
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10

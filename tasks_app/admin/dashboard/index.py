@@ -14,15 +14,13 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.project_user import ProjectUser
-from tasks_app.admin.access.tenant_scope import application_ids
+from tasks_app.admin.access import ProjectUser, application_ids
 from tasks_app.admin.dashboard import getting_started, space
-from tasks_app.admin.dashboard.overview import overview
-from tasks_app.admin.dashboard.trend import current_trend
+from tasks_app.admin.dashboard.overview import current_trend, overview
 from tasks_app.admin.display.columns import exact_time, relative_time
 from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.reports import attention, halts, holds, snapshots
+from tasks_app.domain.reports import attention, halts, snapshots
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants
 from tasks_app.instants import to_datetime
 
@@ -69,9 +67,14 @@ add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_ap
 add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
 add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused__exact=1")
-add_tile("held", _("Queues on hold"), holds.held_queues, _QUEUE, "?held=1")
+add_tile("held", _("Queues on hold"), attention.held_queues, _QUEUE, "?held=1")
 add_tile(
-    "held_keys", _("Fairness keys on hold"), holds.held_keys, _QUEUE, "?held=1", url="tasks_app_fairnesskey_changelist"
+    "held_keys",
+    _("Fairness keys on hold"),
+    attention.held_keys,
+    _QUEUE,
+    "?held=1",
+    url="tasks_app_fairnesskey_changelist",
 )
 add_tile(
     "functions",

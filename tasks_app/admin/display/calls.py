@@ -2,12 +2,15 @@
 
 A Celery caller can hide a task's arguments by describing them in the message's headers `argsrepr` and `kwargsrepr`.
 Those descriptions are shown in that case, and also if the arguments are not JSON. Such a message is read whole.
+
+The marks of typed values are replaced with the values themselves, so the result need not be JSON.
 """
 
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
+from uuid import UUID
 
 from django.db.models import Case, Expression, Q, QuerySet, TextField, Value, When
 from django.db.models.functions import Substr
@@ -16,9 +19,8 @@ from django.utils.safestring import SafeString
 
 from tasks_app.admin.display.columns import shortened
 from tasks_app.admin.display.json_viewer import TOKEN
-from tasks_app.admin.display.typed_values import unmarked
 from tasks_app.contract.celery_calls import SHOWN_MARK, VERSION, celery_call
-from tasks_app.contract.generated_keys import is_generated_key, label_of
+from tasks_app.contract.idempotency_keys import is_generated_key, label_of
 from tasks_app.models import Handler, Task
 
 READ_CHARACTERS_MAX: Final = 2000
@@ -32,6 +34,12 @@ _REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)
 _DERIVED_KEY: Final = re.compile(r"(?:child|settled|failed|key):[0-9a-f]{32}(?::=(?P<chosen>.+)|:.+)?")
 _SPACED: Final = {",": ", ", ":": ": "}
 _CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
+
+# The SDK marks a decimal with an exponent that no float has: `19.99E-0` for 19.99, and `1E+0003` for 1E+3. Joining the
+# groups gives the number without the mark.
+_MARKED_DECIMAL: Final = re.compile(r"(-?[\d.]+)(?:E-0|(E[+-])000(\d+))")
+_UUID_DIGITS: Final = re.compile(r'"[0-9a-f]{32}"')
+_TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})
 
 
 def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expression:
@@ -181,3 +189,51 @@ def _decoded(match: re.Match[str]) -> str:
     escape = match.group()
     # Encoding the decoded text again leaves letters as they are, but keeps quotes and control characters escaped.
     return json.dumps(json.loads(f'"{escape}"'), ensure_ascii=False)[1:-1] if escape[2:] else escape
+
+
+def unmarked(tokens: list[str]) -> list[str]:
+    """Returns the tokens without marks. Each object is rewritten when it ends, so those inside it are done first."""
+    output: list[str] = []
+    starts: list[int] = []  # where in `output` each open object begins
+    for piece in tokens:
+        if piece == "{":
+            starts.append(len(output))
+        if piece == "}" and starts:
+            start = starts.pop()
+            output[start:] = _value_in(output[start:]) or [*output[start:], piece]
+        else:
+            decimal = _MARKED_DECIMAL.fullmatch(piece)
+            output.append("".join(decimal.groups("")) if decimal else piece)
+    for start in reversed(starts):  # The document was cut off inside these objects.
+        output[start:] = _value_in(output[start:]) or output[start:]
+    return output
+
+
+def _value_in(tokens: list[str]) -> list[str] | None:
+    """Returns the value that a mark wraps, or None if the object is not a mark. `tokens` lack the closing brace."""
+    match tokens:
+        case ["{", '"$orbit.typed"', ":", *value] if _is_one_value(value):
+            return value
+        case ["{", '"__type__"', ":", kind, ",", '"__value__"', ":", *value] if kind[0] == '"' and _is_one_value(value):
+            return _celery_value(kind[1:-1], value)
+    return None
+
+
+def _celery_value(kind: str, value: list[str]) -> list[str]:
+    match value:
+        case ["{", '"hex"', ":", digits, "}"] if kind == "uuid" and _UUID_DIGITS.fullmatch(digits):
+            return [f'"{UUID(digits[1:-1])}"']
+        case [_] if kind in _TEXT_TYPES:
+            return value
+        case [text] if kind == "bytes":
+            return [f"b{text}"]
+    return [kind if kind.isidentifier() else f'"{kind}"', "(", *value, ")"]
+
+
+def _is_one_value(tokens: list[str]) -> bool:
+    depth = 0
+    for piece in tokens:
+        depth += (piece in ("[", "{")) - (piece in ("]", "}"))
+        if piece == "," and depth == 0:
+            return False
+    return True

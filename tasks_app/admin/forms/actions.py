@@ -13,8 +13,7 @@ from django.http import HttpRequest
 from django.utils.functional import Promise
 from django.utils.translation import gettext
 
-from tasks_app.admin.access.project_user import ProjectUser
-from tasks_app.admin.access.tenant_scope import application_ids
+from tasks_app.admin.access import ProjectUser, application_ids
 from tasks_app.admin.display import error_messages
 from tasks_app.admin.forms import fields
 from tasks_app.domain.operators.rights import Operator

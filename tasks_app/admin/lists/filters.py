@@ -17,7 +17,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 from unfold.contrib.filters.admin import DropdownFilter, TextFilter
 
-from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.access import namespace_ids
 from tasks_app.admin.display.columns import relative_text
 from tasks_app.admin.lists.paging import mark_indexed, scan_of
 from tasks_app.databases.transactions import database_now_us

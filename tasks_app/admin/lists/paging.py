@@ -18,7 +18,7 @@ from django.utils.text import capfirst
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
-from tasks_app.admin.access.tenant_scope import has_one_namespace
+from tasks_app.admin.access import has_one_namespace
 from tasks_app.admin.display import empty_lists
 from tasks_app.admin.display.columns import keep_last_day_in_utc, relative_text
 from tasks_app.databases.index_hints import PRIMARY, using_index

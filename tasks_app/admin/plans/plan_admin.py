@@ -18,8 +18,7 @@ from tasks_app.admin.creation import CreatingAdmin
 from tasks_app.admin.display import columns, error_messages
 from tasks_app.admin.display.json_viewer import highlighted
 from tasks_app.admin.forms.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
-from tasks_app.admin.forms.durations import short_duration
-from tasks_app.admin.forms.fields import UniqueKey
+from tasks_app.admin.forms.fields import UniqueKey, short_duration
 from tasks_app.admin.lists import filters
 from tasks_app.admin.plans import plan_forms
 from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview

@@ -13,11 +13,11 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.creation import CreateForm
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, FormData, operator_of_request
-from tasks_app.admin.forms.durations import Duration
+from tasks_app.admin.forms.fields import Duration
 from tasks_app.admin.plans.plan_schedule import CRON, INTERVAL, ScheduleForm, preview
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,

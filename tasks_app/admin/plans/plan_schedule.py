@@ -13,7 +13,7 @@ from unfold.widgets import UnfoldAdminTextInputWidget
 
 from tasks_app import limits
 from tasks_app.admin.forms import fields
-from tasks_app.admin.forms.durations import Duration, in_largest_unit
+from tasks_app.admin.forms.fields import Duration, in_largest_unit
 from tasks_app.admin.plans.cron_words import in_words
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.plans import plans

@@ -2,19 +2,11 @@
 
 from typing import Final
 
-from tasks_app.admin.task_actions import (
-    cancel_actions,
-    correct_step_action,
-    replay_actions,
-    resolve_actions,
-    run_now_action,
-    signal_action,
-)
-from tasks_app.admin.task_actions.correct_step_action import answered_steps
+from tasks_app.admin.task_actions import cancel_actions, replay_actions, resolve_actions, wake_actions
 from tasks_app.admin.task_actions.replay_actions import RETRY_OR_REPLAY
-from tasks_app.admin.task_actions.signal_action import awaited_signals
-from tasks_app.admin.task_actions.step_results import example_result
+from tasks_app.admin.task_actions.resolve_actions import answered_steps, example_result
 from tasks_app.admin.task_actions.task_forms import is_dead_letter, open_step
+from tasks_app.admin.task_actions.wake_actions import awaited_signals
 
 __all__ = [
     "ACTIONS",
@@ -28,9 +20,9 @@ __all__ = [
 
 ACTIONS: Final = (
     *resolve_actions.ACTIONS,
-    *correct_step_action.ACTIONS,
-    *signal_action.ACTIONS,
+    *resolve_actions.CORRECTION_ACTIONS,
+    *wake_actions.SIGNAL_ACTIONS,
     *replay_actions.ACTIONS,
-    *run_now_action.ACTIONS,
+    *wake_actions.RUN_NOW_ACTIONS,
     *cancel_actions.ACTIONS,
 )

@@ -14,7 +14,7 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import gettext_noop
 
-from tasks_app.admin.access.tenant_scope import NO_TENANT, application_ids
+from tasks_app.admin.access import NO_TENANT, application_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import calls, columns, error_messages

@@ -12,7 +12,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.core import signing
 from django.core.exceptions import PermissionDenied
-from django.db.models import Count, Exists, OuterRef, Q, QuerySet
+from django.db.models import Count, Exists, Max, Min, OuterRef, Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import redirect
 from django.urls import reverse
@@ -20,20 +20,15 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 from unfold.widgets import UnfoldBooleanWidget
 
-from tasks_app.admin.access.tenant_scope import application_ids, namespace_ids
+from tasks_app.admin.access import application_ids, namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls, error_messages
+from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.display.labels import state_label
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import LIST_FILTERS, operator_of_request, with_list_filters
 from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
-from tasks_app.admin.task_actions.delayed_selection import (
-    WITH_DELAYED,
-    WITHOUT_DELAYED,
-    delayed_summary,
-    includes_delayed,
-)
 from tasks_app.admin.task_actions.outbox_selection import covers_outboxes, has_filters, standing_cancel_of
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.cancels import standing_cancels
@@ -56,6 +51,9 @@ SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
 _RISK_COLUMNS: Final = ("steps", "retry_mode", "attempts")  # these tell whether a replay could repeat a side effect
+
+WITHOUT_DELAYED: Final = "run-now"
+WITH_DELAYED: Final = "run-now-with-delayed"
 _VERBS: Final = {
     "replay": BulkVerb.REPLAY,
     "dismiss": BulkVerb.DISMISS,
@@ -425,3 +423,25 @@ def list_query(request: HttpRequest) -> str:
 
 def to_operation(request: HttpRequest, bulk_id: str) -> HttpResponse:
     return redirect(with_list_filters(reverse("admin:tasks_app_bulk_operation", args=[bulk_id]), list_query(request)))
+
+
+def includes_delayed(request: HttpRequest) -> bool:
+    return request.resolver_match is not None and request.resolver_match.kwargs["action"].lower() == WITH_DELAYED
+
+
+def delayed_summary(request: HttpRequest, scheduled: QuerySet[Task], *, groups_max: int) -> dict[str, Any]:
+    by_handler = scheduled.filter(IS_DELAYED).values_list("handler__handler")
+    counted = by_handler.annotate(tasks=Count("*"), first=Min("available_at"), last=Max("available_at"))
+    groups = [
+        {"handler": handler, "tasks": tasks, "first": relative_time(first), "last": relative_time(last)}
+        for handler, tasks, first, last in counted.order_by("-last")
+    ]
+    are_included = includes_delayed(request)
+    other_page = reverse("admin:tasks_app_bulk", args=[WITHOUT_DELAYED if are_included else WITH_DELAYED])
+    return {
+        "are_included": are_included,
+        "count": sum(group["tasks"] for group in groups),
+        "groups": groups[:groups_max],
+        "in_other_groups": sum(group["tasks"] for group in groups[groups_max:]),
+        "other_choice": f"{other_page}?{request.META.get('QUERY_STRING', '')}",
+    }

@@ -11,7 +11,7 @@ from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome, Reaso
 from tasks_app.admin.task_actions.task_forms import guarded, seen_state, sentences
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.workflows import children
-from tasks_app.domain.workflows.descendants import Unfinished, count_unfinished
+from tasks_app.domain.workflows.children import Unfinished, count_unfinished
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.models import Child, Task
 from tasks_app.states import UNFINISHED, TaskState

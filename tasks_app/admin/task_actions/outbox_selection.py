@@ -8,7 +8,7 @@ from typing import Final
 from django.contrib.admin.views.main import IGNORED_PARAMS, SEARCH_VAR
 from django.http import HttpRequest
 
-from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.access import namespace_ids
 from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS, parse_time
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel

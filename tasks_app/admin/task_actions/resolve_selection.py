@@ -16,7 +16,7 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
-from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.access import namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import error_messages
 from tasks_app.admin.forms import fields

@@ -10,11 +10,11 @@ from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app import limits
-from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome
-from tasks_app.admin.forms.durations import Seconds
+from tasks_app.admin.forms.fields import Seconds
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,
     BoundedJson,
@@ -30,9 +30,8 @@ from tasks_app.domain.core.submission.submission import Submission, accept
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import Handler, Queue
-from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest
+from tasks_app.rules.submission_request import Debounce, SubmitRequest, check_idempotency_key, digest
 from tasks_app.states import RetryMode
 
 _MS_PER_SECOND: Final = 1000

@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.tenant_scope import application_ids, has_one_namespace
+from tasks_app.admin.access import application_ids, has_one_namespace
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls
 from tasks_app.admin.display.columns import relative_time

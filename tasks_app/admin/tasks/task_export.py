@@ -18,10 +18,9 @@ from tasks_app.admin.lists import export
 from tasks_app.admin.tasks.task_filters import PayloadFilter
 from tasks_app.admin.tasks.task_search import CONTENT_MODES
 from tasks_app.contract.celery_calls import shown_payload
-from tasks_app.contract.tags import decode_tags
-from tasks_app.domain.core.records.submitted_keys import idempotency_keys
-from tasks_app.domain.operators.exports import record_task_export
-from tasks_app.domain.operators.rights import Right
+from tasks_app.contract.limits import decode_tags
+from tasks_app.domain.core.records.references import idempotency_keys
+from tasks_app.domain.operators.rights import Right, record_task_export
 from tasks_app.models import Handler, Queue, ResourceKey
 
 # The columns that come from other tables, in the order in which `_rows` builds them.

@@ -17,7 +17,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin.access.tenant_scope import TenantRelatedFilter, application_ids, namespace_ids
+from tasks_app.admin.access import TenantRelatedFilter, application_ids, namespace_ids
 from tasks_app.admin.display import key_links
 from tasks_app.admin.display.labels import state_label
 from tasks_app.admin.forms.actions import operator_of_request

@@ -23,15 +23,14 @@ from tasks_app.admin.task_actions.available import (
 )
 from tasks_app.admin.tasks import reasons, sequences, task_tabs, task_tags
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
-from tasks_app.admin.tasks.ending_notices import cancellation, failed_child_address
-from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
-from tasks_app.admin.tasks.task_children import Children
+from tasks_app.admin.tasks.notices import cancellation, failed_child_address, inquiry_notice
 from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
+from tasks_app.admin.tasks.task_tabs import Children
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.contract.celery_calls import hides_arguments, shown_payload
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.core.records.late_attempts import reporting_workers
-from tasks_app.domain.core.records.submitted_keys import idempotency_keys
+from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.queries.wait_reasons import Reason, Waiting

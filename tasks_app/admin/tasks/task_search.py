@@ -13,9 +13,9 @@ from django.utils.html import format_html
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.tenant_scope import filter_by_tenant, namespace_ids
+from tasks_app.admin.access import filter_by_tenant, namespace_ids
 from tasks_app.admin.forms.actions import operator_of_request
-from tasks_app.admin.lists import argument_search, filters
+from tasks_app.admin.lists import filters, json_search
 from tasks_app.admin.lists.json_search import json_contains, payload_contains, value_contains
 from tasks_app.admin.lists.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
 from tasks_app.admin.lists.search import ALL_MODES, Match, SearchMode, few_values, match_any, span_of
@@ -29,7 +29,7 @@ from tasks_app.admin.tasks.task_filters import (
 )
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
 from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
-from tasks_app.domain.core.records.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
+from tasks_app.domain.core.records.references import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id
 from tasks_app.models import Attempt, IdempotencyRecord, JoinedCall, ResourceKey, Task
@@ -78,8 +78,8 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
             notes.append(gettext("The search covered the whole period for which tasks are retained."))
     if scan.search_mode in (_ARGUMENT_MODE, ALL_MODES) and _may_read_contents(request):
         limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
-        notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
-        if value := argument_search.value_of_named(listing.query.strip()):
+        notes.append(limit % {"count": f"{json_search.PAYLOAD_CHARACTERS_MAX:,}"})
+        if value := json_search.value_of_named(listing.query.strip()):
             offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
             notes.insert(0, _search_link(listing, offer, value, _ARGUMENT_MODE))
     if not _may_read_contents(request):
@@ -153,12 +153,12 @@ def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match 
 
 
 def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    if len(term) <= argument_search.TERM_CHARACTERS_MAX:
-        return Match(argument_search.has_argument(term))
+    if len(term) <= json_search.TERM_CHARACTERS_MAX:
+        return Match(json_search.has_argument(term))
     if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE:
         return None
     message = gettext("To search by argument, enter at most %(count)s characters.")
-    return Match(filters.reject(request, message % {"count": argument_search.TERM_CHARACTERS_MAX}))
+    return Match(filters.reject(request, message % {"count": json_search.TERM_CHARACTERS_MAX}))
 
 
 def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:

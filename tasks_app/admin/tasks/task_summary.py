@@ -1,20 +1,22 @@
-"""Formats a task's state, error and URLs for both the task list and the task page."""
+"""Formats a task's state, error, run time and URLs for both the task list and the task page."""
 
 import json
-from typing import Final
+from typing import Any, Final
 
+from django.db.models import BigIntegerField, ExpressionWrapper, F, OuterRef, QuerySet, Subquery
 from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.display.columns import shortened
+from tasks_app.admin.display.columns import EMPTY, shortened
 from tasks_app.admin.task_actions.available import is_dead_letter
 from tasks_app.domain.sequences.sequences import is_behind
-from tasks_app.models import Task
+from tasks_app.instants import duration_text, from_datetime
+from tasks_app.models import Attempt, Task
 from tasks_app.rules.endings import WORKER_LOST
-from tasks_app.states import TaskState
+from tasks_app.states import AttemptState, TaskState
 
 ERROR_SHOWN_MAX = 160
 # The errors that Orbit itself stores with a task, in the domain's wording. Pages translate them.
@@ -77,3 +79,16 @@ def error_message(error: str | None) -> str:
     except ValueError, AttributeError:
         return ""
     return gettext(message) if message in OWN_ERRORS else message
+
+
+def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
+    """Annotates each task with `run_us`. A lost attempt has no run time, because nobody knows when it stopped."""
+    latest = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempts"))
+    duration = ExpressionWrapper(F("finished_at") - F("started_at"), output_field=BigIntegerField())
+    timed: QuerySet[Any] = tasks.annotate(run_us=Subquery(latest.exclude(state=AttemptState.LOST).values(us=duration)))
+    return timed
+
+
+def run_time_text(task: Any, now_us: int) -> str:
+    run_us = task.run_us if task.started_at is None else now_us - from_datetime(task.started_at)
+    return EMPTY if run_us is None else duration_text(max(0, run_us))

@@ -14,12 +14,12 @@ from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.access import namespace_ids
 from tasks_app.admin.lists import search
 from tasks_app.admin.lists.filters import NameFilter, handlers_named
 from tasks_app.admin.lists.paging import scan_of
 from tasks_app.admin.tasks import task_filters
-from tasks_app.contract.tags import decode_tags
+from tasks_app.contract.limits import decode_tags
 from tasks_app.databases.dialect import Query
 from tasks_app.domain.core.records import tags
 from tasks_app.models import Namespace, Task, TaskTag

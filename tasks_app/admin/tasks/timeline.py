@@ -18,7 +18,6 @@ from django.utils.translation import gettext as _
 from tasks_app.admin.display.columns import exact_time, shortened
 from tasks_app.admin.display.json_viewer import Excerpt, excerpt
 from tasks_app.admin.tasks.reasons import suspended_ids
-from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
 from tasks_app.admin.tasks.task_summary import (
     ERROR_SHOWN_MAX,
     document_address,
@@ -26,9 +25,10 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
     task_address,
 )
+from tasks_app.admin.tasks.task_tabs import Children, child_caption, children_address
 from tasks_app.domain.controls import run_now
 from tasks_app.domain.inquiries.status import is_being_checked
-from tasks_app.domain.unknown.incidents import reported_loss
+from tasks_app.domain.unknown import reported_loss
 from tasks_app.domain.workflows import step_records
 from tasks_app.domain.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text

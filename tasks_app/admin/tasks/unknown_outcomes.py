@@ -16,7 +16,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.access import namespace_ids
 from tasks_app.admin.base import Route
 from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.forms.actions import operator_of_request
@@ -28,8 +28,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.domain.inquiries.status import needs_person
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.unknown import incidents
-from tasks_app.domain.unknown.incidents import Cause, Incident, UnknownTask
+from tasks_app.domain.unknown import Cause, Incident, UnknownTask, open_incidents, reported_loss, unknown_tasks
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Namespace, Task
 from tasks_app.states import AttemptState, TaskState
@@ -77,7 +76,7 @@ class UnknownOutcomePages(ResolveSelectionPage):
         incident_id, session_id, task_id = map(request.GET.get, ("incident", "session", "task"))
         matching = [
             incident
-            for incident in incidents.open_incidents(namespace_ids(request))
+            for incident in open_incidents(namespace_ids(request))
             if (not incident_id or incident_id == incident.incident_id)
             and (not session_id or session_id in incident.workers)
             and (not task_id or any(task.task_id == task_id for task in incident.tasks))
@@ -153,7 +152,7 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
     lost = Attempt.objects.filter(task_id__in=unexplained, number=F("task__attempts"), state=AttemptState.LOST)
     details = {}
     for task_id, worker_name, error in lost.values_list("task_id", "worker_name", "error"):
-        texts = _LOSSES.get(incidents.reported_loss(error).get("code"), _LEASE_EXPIRED)
+        texts = _LOSSES.get(reported_loss(error).get("code"), _LEASE_EXPIRED)
         details[task_id] = str(texts.detail) % {"worker": worker_name}
     for task_id, worker_name in reporting_workers([task.task_id for task in unknown]).items():
         details[task_id] = gettext("Still running: %(worker)s") % {"worker": worker_name}
@@ -175,7 +174,7 @@ class IncidentFilter(NameFilter):
         matching = (
             task.task_id
             for namespace_id in namespace_ids(request)
-            for task in incidents.unknown_tasks(namespace_id)
+            for task in unknown_tasks(namespace_id)
             if task.incident_id == name and (not handler or task.handler in (handler, handler.strip()))
         )
         task_ids = list(islice(matching, FILTERED_TASKS_MAX))

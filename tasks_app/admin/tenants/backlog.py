@@ -9,7 +9,7 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.access.tenant_scope import application_ids
+from tasks_app.admin.access import application_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
 from tasks_app.admin.dashboard.index import tile_result

@@ -1,8 +1,8 @@
 """The admin pages of credentials: create, rotate and revoke them."""
 
 import re
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from django import forms
@@ -19,13 +19,12 @@ from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.display import columns
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, StrOrPromise
-from tasks_app.admin.forms.durations import Seconds
+from tasks_app.admin.forms.fields import Seconds
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
-from tasks_app.admin.tenants import credential_presets as presets
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
-from tasks_app.domain.tenants import project_credentials
+from tasks_app.domain.tenants import projects
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import (
     TOKEN_MARK,
@@ -40,12 +39,34 @@ from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime, process_now_us
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
 from tasks_app.models import Credential, Namespace, Queue
+from tasks_app.states import Action
 
 DAY_SECONDS = 24 * 3600
 # The part of a token that is stored, and then either the rest of it or the ellipsis with which pages show it.
 _TOKEN: Final = re.compile(rf"({TOKEN_MARK}[\w-]{{{TOKEN_PREFIX_LENGTH - len(TOKEN_MARK)}}})(…|[\w-]{{32,}})")
 
 _connection_lookups: list[Callable[[str], list[str]]] = []
+
+CLIENT: Final = "client"
+CUSTOM: Final = "custom"
+
+ACTION_DESCRIPTIONS: Final[dict[str, StrOrPromise]] = {
+    Action.TASKS_SUBMIT: _("Submit tasks"),
+    Action.TASKS_READ: _("Read tasks, with their payloads and results"),
+    Action.TASKS_CANCEL: _("Cancel tasks"),
+    Action.TASKS_RECONCILE: _("Resolve unknown outcomes"),
+    Action.TASKS_REPLAY: _("Replay tasks, or run them now"),
+    Action.TASKS_SIGNAL: _("Send signals to tasks"),
+    Action.QUEUES_READ: _("Read queues"),
+    Action.QUEUES_MANAGE: _("Create, pause and limit queues"),
+    Action.PLANS_READ: _("Read plans"),
+    Action.PLANS_MANAGE: _("Create and change plans"),
+    Action.OPERATIONS_READ: _("Read operation intents"),
+    Action.OPERATIONS_WRITE: _("Create and change operation intents"),
+    Action.WORKERS_CONNECT: _("Connect as a worker"),
+    Action.WORKERS_CONSUME: _("Run tasks as a worker"),
+    Action.NODES_CONNECT: _("Connect as a storage node"),
+}
 
 
 def register_connection_lookup(lookup: Callable[[str], list[str]]) -> None:
@@ -60,6 +81,15 @@ def _days(help_text: Any) -> fields.Integer:
     return fields.Integer(label=label, required=False, min_value=1, max_value=3650, help_text=help_text)
 
 
+def preset_choices() -> list[tuple[str, str]]:
+    presets = [(value, preset.name, preset.description) for value, preset in PRESETS.items()]
+    return fields.described([*presets, (CUSTOM, _("Custom"), _("Choose individual permissions."))])
+
+
+def action_choices() -> list[tuple[str, str]]:
+    return [(action, f"{ACTION_DESCRIPTIONS[action]} ({action})") for action in Action.values]
+
+
 class CredentialForm(ActionForm):
     advanced = ("queues", "expires_in_days")
     domain_fields = {"queue_scope": "queues"}  # noqa: RUF012
@@ -70,8 +100,8 @@ class CredentialForm(ActionForm):
         max_length=CREDENTIAL_NAME_LENGTH_MAX,
         help_text=_("The program that will use it, such as “shop web server”."),
     )
-    preset = fields.Radios(label=_("Access"), required=False, choices=presets.choices, initial=presets.CLIENT)
-    actions = fields.Checkboxes(label=_("Permissions"), required=False, choices=presets.action_choices)
+    preset = fields.Radios(label=_("Access"), required=False, choices=preset_choices, initial=CLIENT)
+    actions = fields.Checkboxes(label=_("Permissions"), required=False, choices=action_choices)
     queues = fields.Checkboxes(required=False)
     expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
 
@@ -82,7 +112,7 @@ class CredentialForm(ActionForm):
             self.fields["queues"] = fields.queues_of(self.target.namespace_id)
 
     def clean(self) -> None:
-        preset = presets.PRESETS.get(self.cleaned_data.get("preset", ""))
+        preset = PRESETS.get(self.cleaned_data.get("preset", ""))
         if preset is not None:
             self.cleaned_data["actions"] = list(preset.actions)
         elif self.cleaned_data.get("actions") == []:
@@ -118,7 +148,7 @@ class AddCredentialForm(CreateForm, CredentialForm):
 class RevokeForm(ReasonForm):
     def prepare(self) -> None:
         super().prepare()
-        if project_credentials.is_in_use_by_project(self.target):
+        if projects.is_in_use_by_project(self.target):
             self.caution = _(
                 "A Django project derives this token from its SECRET_KEY, and cannot use another one. When the token "
                 "stops working, its workers exit and this site goes offline. To replace the token, deploy a new "
@@ -242,7 +272,7 @@ class CredentialAdmin(CreatingAdmin):
 
     @admin.display(description=_("Access"))
     def access(self, credential: Credential) -> StrOrPromise:
-        return presets.name_of(credential.actions.split())
+        return preset_name(credential.actions.split())
 
     @admin.display(description=_("Status"))
     def status(self, credential: Credential) -> str:
@@ -255,6 +285,48 @@ class CredentialAdmin(CreatingAdmin):
             "access": self.access(target),
             "is_derived": is_derived(target),
             "scope": None if target.all_queues else list(scope),
-            "allowed": [(action, presets.DESCRIPTIONS.get(action, "")) for action in target.actions.split()],
+            "allowed": [(action, ACTION_DESCRIPTIONS.get(action, "")) for action in target.actions.split()],
             "connected": [name for lookup in _connection_lookups for name in lookup(target.credential_id)],
         }
+
+
+@dataclass(frozen=True, slots=True)
+class Preset:
+    name: StrOrPromise
+    description: StrOrPromise
+    actions: tuple[str, ...]
+
+
+_CLIENT_ACTIONS: Final = (
+    Action.TASKS_SUBMIT,
+    Action.TASKS_READ,
+    Action.TASKS_CANCEL,
+    Action.TASKS_SIGNAL,
+    Action.QUEUES_READ,
+)
+# A task can do what a client does, and a worker stores the schedules that its code declares.
+_WORKER_ACTIONS: Final = (
+    *_CLIENT_ACTIONS,
+    Action.WORKERS_CONNECT,
+    Action.WORKERS_CONSUME,
+    Action.PLANS_READ,
+    Action.PLANS_MANAGE,
+)
+PRESETS: Final = {
+    CLIENT: Preset(_("Client"), _("Submits, reads, cancels and signals tasks."), _CLIENT_ACTIONS),
+    "worker": Preset(_("Worker"), _("Everything a client can do. Also runs tasks and manages plans."), _WORKER_ACTIONS),
+    "full": Preset(
+        _("Full access"),
+        _("Everything a worker can do. Also manages queues, and replays and resolves tasks."),
+        projects.ACTIONS,
+    ),
+    "read-only": Preset(
+        _("Read-only"),
+        _("Reads tasks, queues and plans, including payloads and results."),
+        (Action.TASKS_READ, Action.QUEUES_READ, Action.PLANS_READ),
+    ),
+}
+
+
+def preset_name(actions: Collection[str]) -> StrOrPromise:
+    return next((preset.name for preset in PRESETS.values() if set(preset.actions) == set(actions)), _("Custom"))

@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.dashboard.charts import charts, short_duration
@@ -28,7 +28,7 @@ from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.reports import attention, queue_waits, statistics, throughput
-from tasks_app.domain.tenants import queue_holds, queues
+from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.instants import US_PER_MS, duration_text
@@ -192,7 +192,7 @@ def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     applies_to=lambda queue: queue.hold_ends_at is not None,
 )
 def _lift_hold(operator: Operator, queue: Queue, data: FormData) -> Outcome:
-    queue_holds.lift(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, actor=operator.actor)
+    queues.lift_hold(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, actor=operator.actor)
     return Outcome(_("The hold was lifted."))
 
 

@@ -1,12 +1,13 @@
-"""Gives each request an id and a W3C trace context, and reads its headers."""
+"""Gives each request an id and a W3C trace context, and reads its headers and where it comes from."""
 
 import secrets
 from dataclasses import dataclass
+from ipaddress import ip_address
 from typing import Final
 
 from django.http import HttpRequest
 
-from tasks_app.wire.trace_context import read_traceparent
+from tasks_app.wire.headers import read_traceparent
 
 # WSGI joins the values of a repeated header with commas (PEP 3333), which hides the repetition. So Orbit's server
 # lists the names of such headers under this key of `request.META`.
@@ -15,6 +16,9 @@ REPEATED_HEADERS: Final = "orbit.repeated_headers"
 CLIENT_GONE: Final = "orbit.client_gone"
 _ATTRIBUTE: Final = "orbit_context"
 _CLIENT_ID_LENGTH_MAX: Final = 128
+
+_PROXY_HEADERS: Final = frozenset({"forwarded", "via", "x-real-ip", "cf-connecting-ip", "true-client-ip"})
+_PROXY_HEADER_PREFIXES: Final = ("x-forwarded-", "x-envoy-")
 
 
 @dataclass(frozen=True)
@@ -74,3 +78,18 @@ def header_values(request: HttpRequest, name: str) -> list[str]:
 def header_once(request: HttpRequest, name: str) -> str | None:
     values = header_values(request, name)
     return values[0] if len(values) == 1 else None
+
+
+def is_local(request: HttpRequest) -> bool:
+    """Whether the request came from a loopback address and has no header that proxies add.
+
+    The values of those headers do not matter, nor does `ORBIT_TRUSTED_PROXIES`: a proxy on this machine gives every
+    client a loopback address, and a client can claim one in `X-Forwarded-For`.
+    """
+    names = [name.lower() for name in request.headers]
+    if any(name in _PROXY_HEADERS or name.startswith(_PROXY_HEADER_PREFIXES) for name in names):
+        return False
+    try:
+        return ip_address(request.META.get("REMOTE_ADDR", "")).is_loopback
+    except ValueError:
+        return False

@@ -11,15 +11,14 @@ from tasks_app.api.responses.shapes import Document as Document
 from tasks_app.api.responses.shapes import write
 from tasks_app.domain.core.attempts.logs import AttemptLog
 from tasks_app.domain.core.records.late_attempts import is_still_reported
-from tasks_app.domain.core.submission import batches
-from tasks_app.domain.core.submission.batches import ItemResult, Verdict
-from tasks_app.domain.core.submission.submission import Receipt
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.core.submission.submission import ItemResult, Receipt, Verdict
 from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.queries.wait_reasons import Waiting
 from tasks_app.domain.reports.keys import KeyReport
 from tasks_app.domain.reports.statistics import QueueStatistics
-from tasks_app.domain.unknown.incidents import UnknownTask
+from tasks_app.domain.unknown import UnknownTask
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step
 from tasks_app.rules.submission_request import CONTINUE
@@ -73,7 +72,7 @@ def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[s
         elif result.error is not None:
             item["error"] = result.error.as_json()
         else:
-            item["error"] = {"code": batches.STOPPED_CODE, "message": batches.STOPPED_MESSAGE}
+            item["error"] = {"code": submission.STOPPED_CODE, "message": submission.STOPPED_MESSAGE}
         items.append(item)
     summary = {verdict.value.lower(): sum(result.verdict is verdict for result in results) for verdict in Verdict}
     return {"items": items, "summary": summary}

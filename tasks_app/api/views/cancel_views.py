@@ -1,7 +1,7 @@
-"""The view of `/v1/tasks:cancel`, which cancels the tasks that match a filter.
+"""Views that cancel the tasks that match a filter, or a task with its descendants, and that count its children.
 
-One request handles one page of tasks, and the series of requests that follow its cursors is a *run*. New tasks could
-keep a run going forever, so the first request fixes `created_to`, and the cursor carries it.
+One request of `/v1/tasks:cancel` handles one page of tasks, and the series of requests that follow its cursors is a
+*run*. New tasks could keep a run going forever, so the first request fixes `created_to`, and the cursor carries it.
 """
 
 import time
@@ -13,6 +13,7 @@ from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import Returns, operation
 from tasks_app.api.description.schema_components.common import (
+    COUNT,
     Filter,
     Reason,
     Timestamp,
@@ -20,11 +21,14 @@ from tasks_app.api.description.schema_components.common import (
 )
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
+from tasks_app.api.views.references import accepts_reference
+from tasks_app.api.views.task_views import TaskEndpoint
 from tasks_app.contract.declarations import (
     Id,
     Message,
     Name,
     Omittable,
+    Revision,
     choice,
     count,
     doc,
@@ -34,15 +38,19 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.cancels.cancellation import CANCELABLE
 from tasks_app.domain.controls import bulk_cancellation
 from tasks_app.domain.controls.bulk_cancellation import Position
+from tasks_app.domain.merging.merged_calls import Calls
 from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.workflows import children, trees
 from tasks_app.domain.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action, TaskState
-from tasks_app.wire.json_schema import ref
+from tasks_app.wire.json_schema import ref, response_object
 
 WORK_SECONDS: Final = 2.0
 _STATES: Final = sorted(state.value for state in CANCELABLE)
+
+_COUNTS = response_object(total=COUNT, succeeded=COUNT, failed=COUNT, unfinished=COUNT)
 
 
 class Selection(Message, kw_only=True):
@@ -165,3 +173,58 @@ def _filter(body: CancelSelection, queue_id: str | None) -> TaskFilter:
     if not body.all and task_filter == TaskFilter():
         raise InvalidArgument.field("all", "must be true if no filter is given")
     return task_filter
+
+
+class TaskChildCounts(Endpoint):
+    @operation(
+        "get_task_child_counts",
+        action=Action.TASKS_READ,
+        summary="Count the direct children of a task",
+        description="`failed` includes canceled and expired children. A replay counts in place of its original.",
+        responses={200: Returns(response_object(counts=_COUNTS), "The number of children, in all queues.")},
+    )
+    @accepts_reference
+    def get(self, request: Request, task_id: str) -> HttpResponse:
+        return self.respond({"counts": children.child_counts(self.principal, task_id)})
+
+
+class CancelTreeRequest(Message):
+    reason: Omittable[Reason] = None
+    revision: Annotated[Omittable[Revision], doc("If it is given, the task must have it, and must not have ended.")] = (
+        None
+    )
+    require_unfinished: Annotated[
+        bool, doc("Whether to refuse the cancel if the whole tree has ended without one.")
+    ] = False
+    call: Annotated[
+        Omittable[Id], doc("The reference of a call that joined the task, if only that call is canceled.")
+    ] = None
+    tag: Annotated[Omittable[Name], doc("Spares a debounced or unique task that a call without this tag wants.")] = None
+
+
+class TaskCancelTree(TaskEndpoint):
+    @operation(
+        "cancel_task_tree",
+        action=Action.TASKS_CANCEL,
+        summary="Cancel a task and all its descendants",
+        description=(
+            "Cancels the task unless it has ended, and its unfinished descendants and the replays of all these. "
+            "Children that they submit later are canceled on arrival. You can safely repeat this request."
+        ),
+        optional_body=CancelTreeRequest,
+        responses={200: Returns(ref("Canceled"), "The tasks were canceled or asked to stop.")},
+        error_statuses=[409],
+    )
+    @accepts_reference
+    def post(self, request: Request, task_id: str) -> HttpResponse:
+        body = self.body(CancelTreeRequest)
+        cancel = Cancel(
+            self.actor,
+            body.reason,
+            Scope.TREE,
+            revision=None if body.revision is None else int(body.revision),
+            requires_unfinished=body.require_unfinished,
+            calls=Calls(references=(body.call,) if body.call else (), tags=(body.tag,) if body.tag else ()),
+        )
+        done = trees.cancel_task(self.principal, task_id, cancel)
+        return self.respond_with_task(task_id, children_canceled=done.descendants, refused=done.refused_ids)

@@ -14,7 +14,7 @@ from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.views import SpectacularSwaggerSplitView
 
 from tasks_app.api.description.openapi import public_part
-from tasks_app.api.responses.errors import STATUS, safe_only
+from tasks_app.api.responses.envelope import STATUS, safe_only
 from tasks_app.wire.json_schema import Schema
 
 _REPEAT_LATER: Final = "Repeat the same request with the same key after `retry_after_ms`."

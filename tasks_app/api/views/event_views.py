@@ -9,12 +9,12 @@ from rest_framework.request import Request
 from tasks_app.api.description.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.requests import long_polling
-from tasks_app.api.requests.feed_cursors import AFTER_DESCRIPTION, NOW, Start, feed_cursor, feed_start, require_no_gap
+from tasks_app.api.requests.cursors import AFTER_DESCRIPTION, NOW, Start, feed_cursor, feed_start, require_no_gap
 from tasks_app.api.responses.documents import Document, event_document, log_document
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.core.attempts import logs
-from tasks_app.domain.queries import event_feed, feed_gaps
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.queries.event_feed import Place
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import WAIT_MS_MAX
@@ -42,7 +42,7 @@ class TaskEvents(_Events):
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        complete_from = feed_gaps.complete_from_for_new_reader(self.principal.namespace_id)
+        complete_from = event_feed.complete_from_for_new_reader(self.principal.namespace_id)
         return self.respond_with_page(
             ["task events", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
             lambda limit, after: event_feed.of_task(self.principal, task_id, limit=limit, after=after),

@@ -25,7 +25,7 @@ from tasks_app.domain import deletion
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.reports import keys, statistics
-from tasks_app.domain.tenants import queue_holds, queue_keys, queues
+from tasks_app.domain.tenants import queue_keys, queues
 from tasks_app.domain.tenants.queue_keys import QueueKeyRequest
 from tasks_app.domain.tenants.queues import QueueOptions, QueueRequest, QueueSettings
 from tasks_app.states import UNFINISHED, Action, TaskState
@@ -165,7 +165,7 @@ class QueueLiftHold(Endpoint):
         responses={200: Returns(_QUEUE, "Lifted.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        queue = queue_holds.lift(self.principal, queue_id, self.body(LiftHoldRequest).key, actor=self.actor)
+        queue = queues.lift_hold(self.principal, queue_id, self.body(LiftHoldRequest).key, actor=self.actor)
         return self.respond({"queue": queue_document(queue)})
 
 

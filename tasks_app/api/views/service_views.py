@@ -11,7 +11,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from tasks_app.api.metrics import EXPORTED_REGISTRY
-from tasks_app.api.responses.errors import safe_only, unknown_path
+from tasks_app.api.responses.envelope import safe_only, unknown_path
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.models import Node, NodeState
 from tasks_app.runtime import readiness

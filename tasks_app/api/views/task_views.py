@@ -59,7 +59,7 @@ from tasks_app.databases.transactions import database_now_us, reading, transacti
 from tasks_app.domain.core import reconciliation
 from tasks_app.domain.core.attempts import history
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission import submission
 from tasks_app.domain.core.submission.group_commit import accept_batched
 from tasks_app.domain.core.submission.submission import Receipt, Submission
 from tasks_app.domain.queries import reads, task_lists, wait_reasons
@@ -71,8 +71,8 @@ from tasks_app.domain.workflows.trees import Cancel, Scope
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.rules.submission_request import BatchRequest, SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
+from tasks_app.wire.headers import read_item_traceparents
 from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
-from tasks_app.wire.trace_context import read_item_traceparents
 
 _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = response_object(task=ref("Task"))
@@ -249,20 +249,20 @@ class TaskBatch(TaskEndpoint):
                 )
                 for index, (key, submit) in enumerate(items)
             ]
-            results = batches.accept_all(self.principal, submissions, is_over=is_over)
+            results = submission.accept_all(self.principal, submissions, is_over=is_over)
             if self._principal_is_cached:
                 self._refuse_if_unusable({result.verdict for result in results}, is_over)
         return self.respond(batch_document(results, "idempotency_key", keys))
 
-    def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
+    def _refuse_if_unusable(self, verdicts: set[submission.Verdict], is_over: Callable[[], bool]) -> None:
         """Refuses the whole request if no item was accepted because the credential or the database is unusable.
 
         With a cached principal, a revoked credential or an outage would otherwise give a 200 in which every item has
         failed.
         """
-        if batches.Verdict.ACCEPTED in verdicts or is_over():
+        if submission.Verdict.ACCEPTED in verdicts or is_over():
             return
-        if batches.Verdict.UNKNOWN in verdicts:
+        if submission.Verdict.UNKNOWN in verdicts:
             # That item's task may have been created, so 401 or 403 would wrongly say that nothing happened. Only the
             # database is checked: in an outage, this query fails and the response is 503.
             with reading() as tx:

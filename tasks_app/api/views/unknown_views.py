@@ -22,11 +22,11 @@ from tasks_app.contract.declarations import (
     choice,
     count,
 )
+from tasks_app.domain import unknown
 from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.tenants import queues
-from tasks_app.domain.unknown import bulk_reconciliation, incidents
-from tasks_app.domain.unknown.incidents import UnknownTask
+from tasks_app.domain.unknown import UnknownTask
 from tasks_app.errors import OrbitError
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, page, ref
@@ -60,7 +60,7 @@ class UnknownTasks(Endpoint):
                 queues.get(principal, queue_id)  # only to raise if the queue is unknown or outside the scope
             matching = (
                 task
-                for task in incidents.unknown_tasks(principal.namespace_id, after=after or "", tag=tag)
+                for task in unknown.unknown_tasks(principal.namespace_id, after=after or "", tag=tag)
                 if principal.in_scope(task.queue_id)
                 and queue_id in (None, task.queue_id)
                 and handler in (None, task.handler)
@@ -80,8 +80,8 @@ class SeenTask(Message):
 
 
 class ReconcileSelection(Message):
-    tasks: Annotated[list[SeenTask], count(1, bulk_reconciliation.REQUEST_TASKS_MAX)]
-    decision: Annotated[str, choice(decision.value for decision in bulk_reconciliation.DECISIONS)]
+    tasks: Annotated[list[SeenTask], count(1, unknown.REQUEST_TASKS_MAX)]
+    decision: Annotated[str, choice(decision.value for decision in unknown.DECISIONS)]
     reason: Reason
 
     def conflicts(self) -> Iterator[Fault]:

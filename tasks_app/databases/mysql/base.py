@@ -10,12 +10,14 @@ instead, and the packet ends in an error.
 
 A plain read outside a transaction is retried if its connection was lost, so that a server restart does not fail the
 next caller. A connection is discarded if its server is gone or refuses writes, and the next may reach another server.
+
+Session variables protect every connection from the server's defaults and `init_connect`. None needs a privilege.
 """
 
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, Final
 
 from django.db import IntegrityError
 from django.db.backends.mysql import base as mysql_base
@@ -23,14 +25,44 @@ from MySQLdb import OperationalError
 
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend
-from tasks_app.databases.mysql import session
 from tasks_app.databases.mysql.dialect import MySQLDialect
 from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.mysql.upkeep import MySQLUpkeep
-from tasks_app.databases.pinging_wrapper import IDLE_SECONDS_BEFORE_PING, PingingWrapper
 from tasks_app.databases.plain_values import with_plain_values
+from tasks_app.databases.pooled_wrapper import IDLE_SECONDS_BEFORE_PING, PingingWrapper
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
+
+_NO_LIMIT: Final = 2**64 - 1  # DEFAULT would mean the server's global value
+
+_COMMON: Final = (
+    "lc_messages = 'en_US'",  # only the text of an error names the violated constraint
+    # With a global autocommit=0, MySQL wrongly reports autocommit as on until the session changes it. The backend
+    # relies on that report, so without this assignment, statements outside a transaction would never be committed.
+    "autocommit = 1",
+    "default_storage_engine = InnoDB",
+    "completion_type = 'NO_CHAIN'",  # otherwise COMMIT opens a transaction or disconnects
+    "unique_checks = 1",
+    "foreign_key_checks = 1",
+    "sql_auto_is_null = 0",
+    "sql_safe_updates = 0",
+    f"sql_select_limit = {_NO_LIMIT}",
+    f"max_join_size = {_NO_LIMIT}",
+    "sql_big_selects = 1",
+    "max_sort_length = 1024",
+    "div_precision_increment = 4",
+)
+# Orbit has its own time limits (`time_limits`). Shorter ones would interrupt lock waits and migrations.
+_MARIADB: Final = (
+    "check_constraint_checks = 1",
+    "max_statement_time = 0",
+    "idle_readonly_transaction_timeout = 0",
+    "idle_write_transaction_timeout = 0",
+)
+_MYSQL: Final = ("max_execution_time = 0",)
+
+# For a SET statement. Only MariaDB executes the text in `/*M! … */`, and only MySQL that in `/*!80000 … */`.
+ASSIGNMENTS: Final = f"{', '.join(_COMMON)} /*M! , {', '.join(_MARIADB)} */ /*!80000 , {', '.join(_MYSQL)} */"
 
 assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL ends idle sessions after that"
 
@@ -112,7 +144,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
         configured = params.get("init_command")  # a SET statement
-        params["init_command"] = f"{configured}, {session.ASSIGNMENTS}" if configured else f"SET {session.ASSIGNMENTS}"
+        params["init_command"] = f"{configured}, {ASSIGNMENTS}" if configured else f"SET {ASSIGNMENTS}"
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:

@@ -13,8 +13,8 @@ from django.db import DatabaseError
 from django.db.backends.mysql import schema as mysql_schema
 from django.db.models import Model
 
-from tasks_app.contract.mysql_schema_changes import TABLE_EXISTS, is_repetition
-from tasks_app.databases.mysql.storage_engines import TABLE_OPTIONS
+from tasks_app.contract.schema_changes import TABLE_EXISTS, is_repetition
+from tasks_app.databases.mysql.upkeep import TABLE_OPTIONS
 
 logger = logging.getLogger(__name__)
 

@@ -7,28 +7,52 @@ A standalone statement gets a preamble too, which applies because PostgreSQL run
 
 There are no prepared statements and no server-side cursors. A connection is discarded if its server is gone or refuses
 writes, and the next one may reach another server.
+
+libpq has no timeout for a response. So a background thread shuts down the socket of each overdue request, which makes
+the blocked driver call fail.
 """
 
+import logging
+import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any
+from typing import Any, Final
 
 from django.db import Error, OperationalError
 from django.db.backends.postgresql import base as postgresql_base
 from django.db.backends.postgresql import operations
 from django.db.transaction import TransactionManagementError
 
+from tasks_app.contract import notifications
+from tasks_app.contract.watchdog import Request, Watchdog
 from tasks_app.databases import time_limits
-from tasks_app.databases.backend import Backend
-from tasks_app.databases.pinging_wrapper import PingingWrapper
-from tasks_app.databases.postgresql import drivers, errors, session, watchdog
-from tasks_app.databases.postgresql.channel import PostgreSQLChannel
-from tasks_app.databases.postgresql.cursors import CursorWrapper
+from tasks_app.databases.backend import Backend, Channel
+from tasks_app.databases.plain_values import Parameters, with_plain_values
+from tasks_app.databases.pooled_wrapper import PingingWrapper
+from tasks_app.databases.postgresql import drivers, errors, session
 from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
+from tasks_app.databases.postgresql.drivers import IS_PSYCOPG2, Connection, Cursor, driver
 from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
 from tasks_app.databases.postgresql.upkeep import PostgreSQLUpkeep
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
+from tasks_app.instants import US_PER_SECOND
+
+_FLAGS: Final = re.IGNORECASE | re.DOTALL
+# Matches a packet that has only SELECTs, none of which locks rows.
+_PLAIN_READ: Final = re.compile(r"[\s(]*SELECT\b(?!.*(\bFOR\s+(UPDATE|NO|KEY|SHARE)\b|;(?![\s(]*SELECT\b)))", _FLAGS)
+_WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|WITH)\b", _FLAGS)
+# These statements cannot run in a transaction, so they get no preamble. They therefore lack Orbit's `search_path`, and
+# must name the schema of each table or index.
+_NEEDS_NO_TRANSACTION: Final = re.compile(
+    r"\s*(VACUUM|(CREATE|DROP)\s+(DATABASE|(UNIQUE\s+)?INDEX\s+CONCURRENTLY))\b", _FLAGS
+)
+_NUL_IN_SEARCHES: Final = "\x01\uffff"  # sorts next to NUL, and is neither printable nor valid in JSON
+
+logger = logging.getLogger(__name__)
+
+CHANNEL: Final = "orbit_events"
+SESSION_NAME: Final = "orbit listener "  # followed by the node's incarnation
 
 
 class DatabaseOperations(operations.DatabaseOperations):
@@ -183,7 +207,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         connection = self.connection
         collector = drivers.collected_warnings(connection) if commits else nullcontext(list[str]())
         try:
-            with watchdog.limit(connection, self.settings_dict["OPTIONS"]["read_timeout"]), collector as warnings:
+            with limit_wait(connection, self.settings_dict["OPTIONS"]["read_timeout"]), collector as warnings:
                 yield
         except drivers.driver.Error as error:
             state = errors.sqlstate(error)
@@ -227,3 +251,137 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         except Error:
             return False
         return True
+
+
+def _searchable(query: str, args: Parameters) -> Parameters:
+    """Replaces NUL, which the drivers refuse to send, so that a search for it finds nothing instead of failing."""
+    values = args if isinstance(args, Sequence) else ()
+    if any(isinstance(value, str) and "\0" in value for value in values) and _PLAIN_READ.match(query):
+        return [value.replace("\0", _NUL_IN_SEARCHES) if isinstance(value, str) else value for value in values]
+    return args
+
+
+class CursorWrapper:
+    def __init__(self, cursor: Cursor, connection: DatabaseWrapper) -> None:
+        self.cursor = cursor
+        self._connection = connection
+
+    def execute(self, query: str, args: Parameters = None) -> None:
+        """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
+        query, args = with_plain_values(query, args)
+        args = _searchable(query, args)
+        try:
+            return self._execute(query, args)
+        except OperationalError:
+            may_retry = self._connection.is_lost and self._connection.autocommit and _PLAIN_READ.match(query)
+            if not may_retry:
+                raise
+        self._connection.ensure_connection()
+        self.cursor = self._connection.create_cursor().cursor
+        return self._execute(query, args)
+
+    def _execute(self, query: str, args: Parameters) -> None:
+        is_standalone = self._connection.autocommit
+        if is_standalone and _NEEDS_NO_TRANSACTION.match(query):
+            with self._connection.without_session_settings(), self._connection.round_trip():
+                self.cursor.execute(query, args)
+            return
+        preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
+        # A standalone write commits, so it is checked for replication warnings.
+        with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
+            self.cursor.execute("; ".join([*preamble, query]), args)
+        for _ in preamble:
+            self.nextset()
+
+    def executemany(self, query: str, rows: Iterable[Parameters]) -> None:
+        for args in rows:
+            self._execute(query, args)
+
+    def nextset(self) -> bool | None:
+        """Advances to the result of the packet's next statement. psycopg2 keeps only the last result."""
+        return None if IS_PSYCOPG2 else self.cursor.nextset()
+
+    def fetchall(self) -> list[tuple[Any, ...]]:
+        """Returns the remaining rows. As on the other engines, a statement without a result has none."""
+        has_result = self.cursor.description is not None if IS_PSYCOPG2 else self.cursor.rownumber is not None
+        return self.cursor.fetchall() if has_result else []
+
+    def __iter__(self) -> Iterator[tuple[Any, ...]]:
+        return iter(self.cursor)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.cursor, name)
+
+
+@contextmanager
+def limit_wait(connection: Connection, seconds: float) -> Iterator[None]:
+    request = Request(lambda: _descriptor_of(connection), seconds)
+    _watchdog.watch(request)
+    try:
+        yield
+    finally:
+        _watchdog.forget(request)
+
+
+def _descriptor_of(connection: Connection) -> int | None:
+    try:
+        return int(connection.fileno())
+    except driver.Error:
+        logger.debug("an overdue connection had already ended", exc_info=True)
+        return None
+
+
+def _warn(count: int) -> None:
+    logger.warning("the database did not respond in time", extra={"connections": count})
+
+
+_watchdog: Final = Watchdog("orbit-database-watchdog", seconds=2.0, report=_warn)
+
+
+class PostgreSQLChannel(Channel):
+    """A listener's `application_name` shows its incarnation to other servers, and names the channel of its echo."""
+
+    def __init__(self, connection: DatabaseWrapper) -> None:
+        self._connection = connection
+
+    def notify(self, payload: str) -> None:
+        connection = self._connection
+        if notifications.is_idle(connection.connection):
+            with connection.wrap_database_errors, connection.round_trip():
+                notifications.notify(connection.connection, CHANNEL, payload)
+
+    @contextmanager
+    def listening(self, incarnation: str) -> Iterator[notifications.Subscription | None]:
+        connection = self._connection
+        with connection.borrowed(), connection.wrap_database_errors:
+            try:
+                with connection.round_trip():
+                    subscription = notifications.subscribe(connection.connection, CHANNEL)
+                if subscription is not None:
+                    # `_count` bypasses Django's cursor, which would set the role for each statement.
+                    connection.assume_role_for_session()
+                    name = SESSION_NAME + incarnation
+                    self._count(f"LISTEN \"{name}\"; SELECT set_config('application_name', %s, false)", name)
+                yield subscription
+            finally:
+                connection.close()  # Otherwise the pool would lend a session that listens.
+
+    def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
+        # The query notifies once per listener, so that its row count is their number. Only one echo arrives, because
+        # PostgreSQL merges a transaction's equal notifications.
+        sql = (
+            "WITH listeners AS (SELECT application_name FROM pg_stat_activity"
+            " WHERE datname = current_database() AND starts_with(application_name, %s))"
+            " SELECT pg_notify(current_setting('application_name'), %s) FROM listeners"
+            " WHERE NOT EXISTS (SELECT FROM orbit_node"
+            f" WHERE state <> 'STOPPED' AND heartbeat_at >= {self._connection.dialect.now_us_sql} - %s"
+            " AND concat(%s, incarnation) NOT IN (SELECT application_name FROM listeners))"
+        )
+        return self._count(sql, SESSION_NAME, payload, silence_seconds * US_PER_SECOND, SESSION_NAME)
+
+    def _count(self, sql: str, *params: object) -> int:
+        """Counts the rows of `sql`. Django's cursor would replace a lost session with one that does not listen."""
+        connection = self._connection
+        with connection.wrap_database_errors, connection.round_trip(), connection.connection.cursor() as cursor:
+            cursor.execute(sql, params)
+            return int(cursor.rowcount)

@@ -10,7 +10,8 @@ import re
 from functools import cache
 from typing import Final, NamedTuple
 
-from tasks_app.databases.postgresql.statistics import PLANNER_SETTINGS
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 from tasks_app.databases.time_limits import NEXT_STATEMENT_SECONDS, RESPONSE_TIMEOUT_SECONDS, ROW_LOCK_SECONDS
 
 SCHEMA: Final = "orbit"
@@ -29,6 +30,20 @@ _FIRST_WITH_TRANSACTION_TIMEOUT: Final = 170_000  # PostgreSQL 17, as `server_ve
 DURABLE_COMMIT: Final = (
     "set_config('synchronous_commit', COALESCE(NULLIF(current_setting('synchronous_commit'), 'off'), 'on'), true)"
 )
+
+# Orbit's queries are written for index lookups and nested loops, whatever the statistics say about a table's size.
+# Sorting stays on: to avoid sorting a few rows, the planner would read a whole table in the order of its primary key.
+PLANNER_SETTINGS: Final = {f"enable_{method}": "off" for method in ("seqscan", "bitmapscan", "hashjoin", "mergejoin")}
+
+SMALL_TABLE_PAGES: Final = 8
+
+# Selects the tables that this role owns and that have doubled. `relpages` is the size at the last ANALYZE or VACUUM.
+_DOUBLED_TABLES: Final = """
+    SELECT relname FROM pg_class
+    WHERE relnamespace = current_schema()::regnamespace AND relkind = 'r' AND pg_has_role(relowner, 'USAGE')
+        AND pg_relation_size(oid) / current_setting('block_size')::int >= 2 * greatest(relpages, %s)
+    ORDER BY relpages
+"""
 
 
 class Settings(NamedTuple):
@@ -92,3 +107,10 @@ def _literal(text: str) -> str:
     """Quotes text for SQL. It also escapes `%`, which marks a parameter, and `;`, which separates statements."""
     escaped = re.sub(r"['\\%;]", lambda match: f"\\x{ord(match[0]):02x}", text)
     return f"E'{escaped}'"
+
+
+def analyze_doubled(connection: BaseDatabaseWrapper) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(_DOUBLED_TABLES, [SMALL_TABLE_PAGES])
+        for (table,) in cursor.fetchall():
+            cursor.execute(f"ANALYZE (SKIP_LOCKED) {connection.ops.quote_name(table)}")

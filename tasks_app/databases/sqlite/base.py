@@ -1,10 +1,12 @@
 """The SQLite backend: Django's own, with an adjustable lock timeout and one writing thread at a time."""
 
+import logging
 import sqlite3
+import stat
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,6 @@ from django.db.backends.sqlite3 import features as sqlite_features
 from tasks_app.databases.backend import Backend
 from tasks_app.databases.pooled_wrapper import PooledWrapper
 from tasks_app.databases.sqlite.dialect import SQLiteDialect
-from tasks_app.databases.sqlite.private_files import make_private
 from tasks_app.databases.sqlite.upkeep import SQLiteUpkeep
 from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 
@@ -23,6 +24,11 @@ from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 # reentrant, so that a nested transaction reaches Django's `atomic(durable=True)`, which rejects it, instead of
 # deadlocking here.
 _writer = threading.RLock()
+
+logger = logging.getLogger(__name__)
+# Closing any descriptor of a file releases the process's locks on it. So no thread may connect to a new file before the
+# thread that creates it has closed it, and an existing file is never opened here.
+_creating = threading.Lock()
 
 
 class DatabaseFeatures(sqlite_features.DatabaseFeatures):
@@ -87,3 +93,26 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
         if timeout_seconds != self._lock_wait:
             self.connection.execute(f"PRAGMA busy_timeout = {timeout_seconds * 1000}")
             self._lock_wait = timeout_seconds
+
+
+def make_private(database: Path) -> None:
+    """Create the database's file for its owner alone, or restrict the existing files if everyone has access.
+
+    SQLite gives new `-wal` and `-shm` files the mode of the database. A file that is open only to its group keeps its
+    mode, so that an administrator can share it with a backup program.
+    """
+    database = database.resolve()
+    with _creating, suppress(FileExistsError):
+        database.touch(mode=0o600, exist_ok=False)
+    for suffix in ("", "-wal", "-shm"):
+        _restrict(database.with_name(database.name + suffix))
+
+
+def _restrict(path: Path) -> None:
+    try:
+        with suppress(FileNotFoundError):  # SQLite deletes `-wal` and `-shm` when the last connection closes.
+            mode = path.stat().st_mode
+            if mode & stat.S_IRWXO:
+                path.chmod(mode & stat.S_IRWXU)
+    except OSError as error:  # Another user owns the file, or its file system has no modes.
+        logger.warning("every user of this machine has access to %s: %s", path, error)

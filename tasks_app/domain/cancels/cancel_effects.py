@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 
 from django.db.models import Q
 
-from tasks_app.contract.follow_up_keys import cause_in
+from tasks_app.contract.idempotency_keys import cause_in
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.cancels.standing_cancels import Criteria
-from tasks_app.domain.core.records.submitted_keys import idempotency_keys
+from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.queries import reads
 from tasks_app.domain.queries.replay_order import in_batches
 from tasks_app.models import Task

@@ -19,6 +19,7 @@ from tasks_app.databases.transactions import (
     seconds_left,
     transaction_deadline,
 )
+from tasks_app.domain import unknown
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.cancels.cancellation import CANCELABLE
 from tasks_app.domain.controls import replays, run_now
@@ -27,7 +28,6 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission.submission import Receipt
 from tasks_app.domain.queries.replay_order import in_batches
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.domain.workflows import trees
 from tasks_app.domain.workflows.trees import Cancellations, Outcome
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
@@ -255,7 +255,7 @@ class Dismiss(SelectiveVerb):
 @dataclass(frozen=True, slots=True)
 class Reconcile(SelectiveVerb):
     STATES = frozenset({TaskState.UNKNOWN})
-    ORDINARY = bulk_reconciliation.IS_ORDINARY
+    ORDINARY = unknown.IS_ORDINARY
 
     actor: Actor
     reason: str
@@ -263,15 +263,11 @@ class Reconcile(SelectiveVerb):
 
     def apply(self, principal: Principal, batch: Selection, is_over: IsOver) -> Report:
         ((task_id, revision),) = _revisions(batch).items()
-        bulk_reconciliation.resolve(
-            principal, task_id, self.decision, revision=revision, reason=self.reason, actor=self.actor
-        )
+        unknown.resolve_many(principal, task_id, self.decision, revision=revision, reason=self.reason, actor=self.actor)
         return Report({task_id: None})
 
     def apply_together(self, principal: Principal, batch: Selection) -> Mapping[str, Result]:
-        bulk_reconciliation.resolve_together(
-            principal, _revisions(batch), self.decision, reason=self.reason, actor=self.actor
-        )
+        unknown.resolve_together(principal, _revisions(batch), self.decision, reason=self.reason, actor=self.actor)
         return dict.fromkeys(batch)
 
 

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple
 
 from tasks_app import errors, ids
-from tasks_app.contract.tags import decode_tags
+from tasks_app.contract.limits import decode_tags
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import (
@@ -23,8 +23,7 @@ from tasks_app.domain.controls.bulk_actions import Replay
 from tasks_app.domain.controls.replays import digest_of
 from tasks_app.domain.core.records import idempotency_locks
 from tasks_app.domain.core.records.tags import with_tag
-from tasks_app.domain.core.submission.batches import NOT_ATTEMPTED, ItemResult
-from tasks_app.domain.core.submission.submission import Receipt
+from tasks_app.domain.core.submission.submission import NOT_ATTEMPTED, ItemResult, Receipt
 from tasks_app.domain.queries.replay_order import children_first, in_batches
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize

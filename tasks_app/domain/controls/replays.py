@@ -14,8 +14,7 @@ from typing import Any, Final
 from django.db.models import Exists, OuterRef, Q
 
 from tasks_app import errors
-from tasks_app.contract.messages import NO_SUCH_TASK
-from tasks_app.contract.tags import decode_tags
+from tasks_app.contract.limits import NO_SUCH_TASK, decode_tags
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (

@@ -3,6 +3,10 @@
 Under the queue's lock, each transaction sees the tasks of all earlier ones. Limits are therefore exact, and a row is
 never deleted while its group has a claimable task. A row that a crash has left stale is corrected by the next submit
 for its key, or by maintenance.
+
+Start rates are token buckets in `orbit_fairness_key`. A key that takes its rate from the queue's defaults has no
+settings, so it gets a temporary row for its bucket. One start counts as `per_us` units in a `StartBudget`, and as
+`TOKENS_PER_START` units in the column `tokens`.
 """
 
 from collections import defaultdict
@@ -13,11 +17,10 @@ from typing import Any, Final, NamedTuple
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.fairness import key_tokens
 from tasks_app.domain.fairness.changes import Group, KeyChange, KeyChanges, QueueChanges
-from tasks_app.domain.limits import key_gates
-from tasks_app.domain.limits.key_gates import Defaults, KeyGate
-from tasks_app.domain.limits.quotas import RunningLimit
+from tasks_app.domain.limits import key_gates, resource_keys
+from tasks_app.domain.limits.key_gates import TOKENS_PER_START, Defaults, KeyGate
+from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Key, Position, RoundRobin
 from tasks_app.states import Lane
@@ -25,6 +28,8 @@ from tasks_app.states import Lane
 # Values of `opens_at`, other than the time at which a start rate or a hold allows the next start.
 OPEN: Final = 0
 CLOSED: Final = 253_402_214_400_000_000  # the year 9999: until a task of the key ends or its settings change
+
+_COLUMNS = ("queue_id", "fairness_key", "weight", "paused", "tokens", "tokens_at", "expires_at")
 
 
 class KeyLimit(RunningLimit):
@@ -229,9 +234,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
     changed_budgets = {
         key: gate.budget for key, gate in gates.items() if gate.budget is not None and changes.keys[key].starts
     }
-    statements = _row_statements(tx, inserts, updates, deletes) + key_tokens.store_statements(
-        tx, queue_id, changed_budgets
-    )
+    statements = _row_statements(tx, inserts, updates, deletes) + token_statements(tx, queue_id, changed_budgets)
     if queue != snapshot.queue:
         sql = "UPDATE orbit_queue SET has_fairness_keys = %s, key_clock = %s, keyless_turn = %s WHERE queue_id = %s"
         statements.append((sql, [*queue, queue_id]))
@@ -293,3 +296,37 @@ def _row_statements(
         names = ("queue_id", "fairness_key", *Group._fields, *_KeyState._fields)
         statements.append(insert_statement("orbit_key_backlog", names, inserts))
     return statements
+
+
+def token_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) -> list[Query]:
+    if not budgets:
+        return []
+    default_weight, is_paused = 1, False
+    rows = []
+    for key, budget in sorted(budgets.items()):
+        tokens = tokens_of(budget, budget.level_at)
+        expiry = full_at(budget, budget.level_at)
+        rows.append((queue_id, key, default_weight, is_paused, tokens, budget.level_at, expiry))
+    sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
+    # A row with settings keeps its NULL, and a row must not expire before its hold ends. The hold is checked in SQL,
+    # because it may have been committed after this transaction read the row.
+    expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
+    changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": expires_at}
+    clause = tx.dialect.on_conflict("orbit_fairness_key", ("queue_id", "fairness_key"), changes)
+    return [(f"{sql} {clause}", params)]
+
+
+def tokens_of(budget: StartBudget, now_us: int) -> int:
+    """Rounds down, so as not to exceed the rate."""
+    return budget.level_now(now_us) * TOKENS_PER_START // budget.per_us
+
+
+def full_at(budget: StartBudget, now_us: int) -> int:
+    return budget.next_at(now_us, budget.starts)
+
+
+def recheck_resource_waiters(tx: Tx, resource_ref: int) -> None:
+    changes = KeyChanges()
+    now_claimable = resource_keys.recheck(tx, resource_ref)
+    changes.note_opened(now_claimable)
+    apply(tx, changes)

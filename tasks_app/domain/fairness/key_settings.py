@@ -11,7 +11,7 @@ from django.db.models import Q
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, run_transaction
-from tasks_app.domain.fairness import backlogs, key_tokens
+from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts, key_gates
 from tasks_app.domain.limits.key_gates import KeySettings
@@ -33,7 +33,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
     now_us = tx.now_us
     gate = key_gates.read(tx, queue_id, [key])[key]
     budget = gate.budget
-    full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
+    full_at = now_us if budget is None else backlogs.full_at(budget, now_us)
     is_partly_spent = full_at > now_us
     is_default = settings == KeySettings()
     # With default settings, the key's row is needed only until its token bucket is full and its hold is over.
@@ -48,7 +48,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
             "max_running": settings.max_running,
             "start_rate_starts": starts,
             "start_rate_per_ms": per_ms,
-            "tokens": key_tokens.tokens_of(budget, now_us) if budget is not None and is_partly_spent else None,
+            "tokens": backlogs.tokens_of(budget, now_us) if budget is not None and is_partly_spent else None,
             "tokens_at": to_datetime(now_us),
             "expires_at": to_datetime(needed_until) if is_default else None,
         }

@@ -1,16 +1,25 @@
-"""Finds the inquiries that are due, and leases them to workers.
+"""Leases the inquiries that are due to workers, and closes those that no worker can answer.
 
 Leasing an inquiry moves its `due_at` ahead, so it is asked again if no answer arrives.
+
+No worker can answer for a restored task whose handler has neither a reconcile function nor completion records. The
+backup does not say which handlers those are, so a server finds out from the workers that connect to it.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
+from itertools import chain, islice
+from typing import Final
 
 from django.db.models import Q, QuerySet
 
 from tasks_app.databases.index_hints import using_index
-from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
+from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims.values import Offer
+from tasks_app.domain.core.reconciliation import Decision, Source, Verdict, decide
 from tasks_app.domain.core.records.inquiry_rows import close_statement
 from tasks_app.domain.core.records.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import reload_principal
@@ -22,6 +31,9 @@ from tasks_app.states import Action, InquiryKind, TaskState
 
 # How many due inquiries `take` tries. One is not enough, because concurrent calls may have locked the first ones.
 _CANDIDATES = 16
+
+BATCH_TASKS: Final = 100
+_REASON: Final = "The handler is not atomic, so there is no completion record to look for."
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,3 +124,38 @@ def _as_offer(row: TaskRow) -> Offer:
     if row.parent_task_id is not None:
         parent_queue_id = Task.objects.filter(pk=row.parent_task_id).values_list("queue_id", flat=True).first()
     return Offer(row, task.payload, task.payload_version, resource_key, task.traceparent, parent_queue_id)
+
+
+def close_undeclared(subjects: Iterable[Subject]) -> None:
+    """Closes up to `BATCH_TASKS` inquiries about restored tasks of these queues and handlers.
+
+    A task whose final state was deferred until the inquiry gets that state. Any other is left to an operator.
+    """
+    task_ids = chain.from_iterable(_task_ids(subject) for subject in subjects)
+    for task_id in islice(task_ids, BATCH_TASKS):
+        run_idempotent_transaction(partial(_close, task_id=task_id))
+
+
+def _open_inquiries() -> QuerySet[Inquiry]:
+    return Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__isnull=False)
+
+
+def _task_ids(subject: Subject) -> list[str]:
+    found = using_index(
+        _open_inquiries().filter(queue_id=subject.queue_id, handler_ref=subject.handler_ref), "inquiry_to_ask"
+    )
+    return run_idempotent_transaction(lambda tx: list(found.values_list("pk", flat=True)[:BATCH_TASKS]))
+
+
+def _close(tx: Tx, *, task_id: str) -> None:
+    row = lock(tx, [task_id], skip_locked=True).get(task_id)
+    inquiry = _open_inquiries().filter(pk=task_id).first()
+    if row is None or inquiry is None or close_if_decided(tx, inquiry):
+        return
+    if inquiry.ending is None:
+        # With `asked_at` but no `due_at`, the inquiry counts as given up at this time.
+        Inquiry.objects.filter(pk=task_id).update(due_at=None, asked_at=tx.now_us)
+    else:
+        ending = TaskState(inquiry.ending)
+        decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
+        decide(tx, row, Verdict(decision, _REASON, source=Source.INQUIRY, ending=ending), SYSTEM)

@@ -5,25 +5,15 @@ A limit needs the whole count in one row, so setting one closes the parts. A que
 """
 
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.limits import count_rows
-from tasks_app.domain.limits.count_rows import (
-    Counts,
-    LockedPart,
-    LockedQueues,
-    lock_applications_query,
-    lock_parts_query,
-    lock_queues,
-    with_parts,
-)
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, CountPart, Node, NodeState, Queue
 
@@ -143,13 +133,13 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
     parts = [LockedPart(*row) for row in part_rows]
     # A total can be negative if a skipped part has a task's submission and another has its end. A queue's row cannot
     # store that, so the queue waits for the next fold.
-    totals = count_rows.totals_by_queue(queues, parts)
+    totals = totals_by_queue(queues, parts)
     storable_totals = {queue_id: total for queue_id, total in totals.items() if min(total) >= 0}
     folded_refs = [part.part_ref for part in parts if part.queue_id in storable_totals]
     if folded_refs:
         zeros = [Counts()._asdict()] * len(folded_refs)
         reset_parts = tx.dialect.update_by_id("orbit_count_part", "part_ref", folded_refs, zeros)
-        tx.script([reset_parts, *count_rows.store_statements(tx, queues, storable_totals, folded_at=now_us)])
+        tx.script([reset_parts, *store_statements(tx, queues, storable_totals, folded_at=now_us)])
 
 
 def close(tx: Tx, queue_ids: Collection[str]) -> None:
@@ -160,11 +150,11 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
     part_rows, _ = tx.queries(lock_parts_query(tx, queues), lock_applications_query(tx, queues))
     parts = [LockedPart(*row) for row in part_rows]
     # Counts that have drifted can add up to less than zero, which a queue's row cannot store.
-    sums = count_rows.totals_by_queue(queues, parts)
+    sums = totals_by_queue(queues, parts)
     totals = {queue_id: Counts(max(0, total.unfinished), max(0, total.running)) for queue_id, total in sums.items()}
 
     statements: list[Query] = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [part.part_ref]) for part in parts]
-    statements += count_rows.store_statements(tx, queues, totals, folded_at=None)
+    statements += store_statements(tx, queues, totals, folded_at=None)
     tx.script(statements)
     tx.after_commit(partial(_forget_own_parts, queues))
 
@@ -181,3 +171,92 @@ def close_application(tx: Tx, application_id: str) -> None:
 def wait_for_writers(tx: Tx, queue_id: str) -> None:
     """Waits for the open transactions that have written a queue's parts, by locking them. The queue must be locked."""
     tx.rows(*lock_parts_query(tx, [queue_id]))
+
+
+class Counts(NamedTuple):
+    unfinished: int = 0
+    running: int = 0
+
+    def plus(self, unfinished: int, running: int) -> Counts:
+        return Counts(self.unfinished + unfinished, self.running + running)
+
+
+class LockedQueue(NamedTuple):
+    """The `stored` counts do not include the parts."""
+
+    application_id: str
+    has_parts: bool
+    stored: Counts
+
+
+LockedQueues = Mapping[str, LockedQueue]
+
+
+class LockedPart(NamedTuple):
+    part_ref: int
+    queue_id: str
+    unfinished: int
+    running: int
+
+
+def lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, LockedQueue]:
+    if not queue_ids:
+        return {}
+    rows = tx.rows(
+        "SELECT queue_id, application_id, parts_folded_at, unfinished, running"
+        f" FROM orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({placeholders(queue_ids)})"
+        f" ORDER BY queue_id{tx.dialect.for_update(skip_locked=skip_locked)}",
+        sorted(queue_ids),
+    )
+    return {
+        queue_id: LockedQueue(application_id, has_parts=folded_at is not None, stored=Counts(*counts))
+        for queue_id, application_id, folded_at, *counts in rows
+    }
+
+
+def with_parts(queues: LockedQueues) -> dict[str, LockedQueue]:
+    return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
+
+
+def lock_parts_query(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> Query:
+    return (
+        "SELECT part_ref, queue_id, unfinished, running"
+        f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"
+        f" WHERE queue_id IN ({placeholders(queue_ids)})"
+        f" ORDER BY queue_id, writer{tx.dialect.for_update(skip_locked=skip_locked)}",
+        list(queue_ids),
+    )
+
+
+def lock_applications_query(tx: Tx, queues: LockedQueues) -> Query:
+    application_ids = sorted({queue.application_id for queue in queues.values()})
+    return (
+        f"SELECT 1 FROM orbit_application{tx.dialect.force_primary_key()}"
+        f" WHERE application_id IN ({placeholders(application_ids)}) ORDER BY application_id{tx.dialect.for_update()}",
+        application_ids,
+    )
+
+
+def totals_by_queue(queues: LockedQueues, parts: Sequence[LockedPart]) -> dict[str, Counts]:
+    totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
+    for part in parts:
+        totals[part.queue_id] = totals[part.queue_id].plus(part.unfinished, part.running)
+    return totals
+
+
+def store_statements(
+    tx: Tx, queues: LockedQueues, totals: Mapping[str, Counts], *, folded_at: int | None
+) -> list[Query]:
+    """Sets the queues' counts and adjusts their applications'. `folded_at=None` marks them as having no parts."""
+    application_changes: dict[str, Counts] = {}
+    for queue_id, total in totals.items():
+        application_id, _, stored = queues[queue_id]
+        change = total.unfinished - stored.unfinished, total.running - stored.running
+        application_changes[application_id] = application_changes.get(application_id, Counts()).plus(*change)
+    columns = [{**total._asdict(), "parts_folded_at": folded_at} for total in totals.values()]
+    add_sql = (
+        "UPDATE orbit_application SET unfinished = GREATEST(0, unfinished + %s), running = GREATEST(0, running + %s)"
+        " WHERE application_id = %s"
+    )
+    additions = [(add_sql, [*change, application_id]) for application_id, change in application_changes.items()]
+    return [tx.dialect.update_by_id("orbit_queue", "queue_id", list(totals), columns), *additions]

@@ -1,15 +1,26 @@
-"""Reads the limits, pauses and holds that decide whether a queue's tasks may be claimed or started, without locks."""
+"""Reads the limits, pauses and holds that decide whether a queue's tasks may be claimed or started, without locks.
+
+The pause of a handler changes no task. The claim index, resource keys and fairness keys all group waiting tasks by
+handler, so a claim only leaves out the paused groups, and their tasks delay no others.
+"""
 
 from collections.abc import Collection, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits import key_gates, paused_handlers
+from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 
-_JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {paused_handlers.JOIN_SQL}"
+# To follow `FROM orbit_queue q`. It gives one row per paused handler of the queue's namespace, with its number in
+# `h.handler_ref`. If no handler is paused, it gives one row in which that column is NULL.
+PAUSED_HANDLERS_JOIN_SQL: Final = (
+    "LEFT JOIN orbit_handler_pause p ON p.namespace_id = q.namespace_id"
+    " LEFT JOIN orbit_handler h ON h.namespace_id = p.namespace_id AND h.handler = p.handler"
+)
+
+_JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {PAUSED_HANDLERS_JOIN_SQL}"
 
 
 class QueueLimits(NamedTuple):
@@ -70,3 +81,10 @@ def _columns(tx: Tx) -> str:
         f"{tx.now_sql}, h.handler_ref, q.queue_id, q.application_id, q.weight, q.paused, q.has_fairness_keys,"
         f" {key_gates.HAS_KEY_LIMITS_SQL}, q.held_until, q.keys_held_until, {GATE_COLUMNS}"
     )
+
+
+def paused_handlers_in(tx: Tx, queue_id: str) -> frozenset[int]:
+    rows = tx.rows(
+        f"SELECT h.handler_ref FROM orbit_queue q {PAUSED_HANDLERS_JOIN_SQL} WHERE q.queue_id = %s", [queue_id]
+    )
+    return frozenset(ref for (ref,) in rows if ref is not None)

@@ -16,8 +16,7 @@ from typing import Any, Self
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Restart
 from tasks_app.domain.limits import count_parts
-from tasks_app.domain.limits.count_parts import Part
-from tasks_app.domain.limits.count_rows import Counts
+from tasks_app.domain.limits.count_parts import Counts, Part
 from tasks_app.errors import ApplicationFull, QueueFull
 from tasks_app.models import Queue
 

@@ -25,8 +25,7 @@ from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.core.submission.values import KeyTaken, NewTask
 from tasks_app.domain.merging.merged_calls import MergingCall
 from tasks_app.instants import US_PER_MS
-from tasks_app.rules.debounce import OpenGroup
-from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.rules.submission_request import OpenGroup, SubmitRequest
 from tasks_app.runtime.hints import HintKind
 from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 

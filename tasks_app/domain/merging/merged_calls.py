@@ -10,13 +10,13 @@ from typing import Final, NamedTuple
 from django.db.models import Exists, OuterRef
 
 from tasks_app import ids
+from tasks_app.contract.limits import decode_tags
 from tasks_app.contract.tag_index import shared_tasks_sql
-from tasks_app.contract.tags import decode_tags
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.merging import borrowed_keys
+from tasks_app.domain.merging import overlaps
 from tasks_app.domain.queries.reads import children_sql
 from tasks_app.domain.queries.replay_order import in_batches
 from tasks_app.models import Child, Merge, MergedCall, Task, UniqueKey
@@ -89,7 +89,7 @@ def lock_unique_keys_of(task_ids: Collection[str]) -> None:
     """Keeps calls from joining these tasks until the transaction ends. It must precede the locks of the tasks."""
     unique = with_ids(Task, task_ids).filter(unique_key__isnull=False)
     keys = unique.values_list("queue_id", "handler__handler", "unique_key")
-    key_ids = [borrowed_keys.key_id(queue_id, handler, key) for queue_id, handler, key in keys if key is not None]
+    key_ids = [overlaps.key_id(queue_id, handler, key) for queue_id, handler, key in keys if key is not None]
     if key_ids:
         list(with_ids(UniqueKey, key_ids).select_for_update().order_by("pk").values_list("pk"))
 

@@ -20,9 +20,8 @@ from tasks_app.domain.core.records import late_attempts, rows
 from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.values import IfHeld, Receipt, Submission
-from tasks_app.domain.merging import borrowed_keys
-from tasks_app.domain.merging.borrowed_keys import loan_id
-from tasks_app.domain.merging.stopping import with_key_of_stopping_task
+from tasks_app.domain.merging import overlaps
+from tasks_app.domain.merging.overlaps import loan_id, with_key_of_stopping_task
 from tasks_app.domain.sequences import sequences
 from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Operation
@@ -115,7 +114,7 @@ class UniqueKeys:
         update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
         statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
         for loan in self._lent:
-            statements += borrowed_keys.loan_statements(loan, self._newest[loan])
+            statements += overlaps.loan_statements(loan, self._newest[loan])
         statements += self._inserts_for_joined(tx, namespace_id, policy)
         if statements:
             tx.script(statements)
@@ -225,4 +224,4 @@ def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str 
 def _key_id(request: SubmitRequest) -> str | None:
     if request.unique_key is None:
         return None
-    return borrowed_keys.key_id(request.queue_id, request.handler, request.unique_key)
+    return overlaps.key_id(request.queue_id, request.handler, request.unique_key)

@@ -1,15 +1,20 @@
-"""Stores the selection of a bulk operation, and applies its action in batches, with a result for each task.
+"""Stores the selection of a bulk operation, and runs it in short batches, with a result for each task.
 
 A task whose revision has changed since it was selected is skipped, except by a cancellation.
+
+Operations take turns in short steps. A server leases an operation for one step by moving its `run_at` ahead. If the
+server dies, another continues when the lease ends. At the end of its step, the server updates the row only if the
+column still has the time that it set. So a step never undoes a stop or another server's lease.
 """
 
 import json
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Expression, F
+from django.db.models import Expression, F, QuerySet
 from django.db.models.functions import Greatest
 
 from tasks_app import ids
@@ -21,25 +26,33 @@ from tasks_app.databases.transactions import (
     run_insert_transaction,
     run_transaction,
 )
-from tasks_app.domain import audit
+from tasks_app.domain import audit, unknown
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.controls.bulk_actions import IsOver
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission.submission import Receipt
-from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
+from tasks_app.domain.operators.rights import (
+    Operator,
+    Right,
+    clean_reason,
+    current_operator,
+    project_operator,
+    require_own_namespace,
+)
 from tasks_app.domain.queries.replay_order import children_first
 from tasks_app.domain.tenants.credentials import operator_of
-from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.domain.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import (
     IdempotencyConflict,
     InvalidArgument,
+    NotFound,
     OrbitError,
+    PermissionDenied,
     RevisionConflict,
     first_or_not_found,
 )
-from tasks_app.instants import to_datetime
+from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import BulkOperation, BulkVerb, Task
 
 SELECTED_MAX: Final = 100_000
@@ -52,7 +65,7 @@ RIGHTS: Final = {
     BulkVerb.RESOLVE: Right.RECONCILE,
     BulkVerb.RUN_NOW: Right.RUN_NOW_MANY,
 }
-DECISIONS: Final = [decision.value for decision in bulk_reconciliation.DECISIONS]
+DECISIONS: Final = [decision.value for decision in unknown.DECISIONS]
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
 NOT_CANCELABLE: Final = "the task had already finished"
 CHANGED: Final = {
@@ -62,6 +75,9 @@ CHANGED: Final = {
     BulkVerb.RUN_NOW: "the task has run or changed since it was selected",
 }
 _NOT_FINAL: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
+
+STEP_SECONDS: Final = 1.0  # also how long a stop or a withdrawn permission takes to have an effect
+LEASE_SECONDS: Final = 30
 
 
 class Result(NamedTuple):
@@ -386,3 +402,41 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
 
     # Storing a batch twice is harmless, so the transaction is repeated if the outcome of its commit is unknown.
     run_transaction(run, on_unknown=lambda: run_transaction(run))
+
+
+def run_step() -> bool:
+    """Works on the operation that has waited longest. Returns whether there may be more to do at once."""
+    running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING).order_by("run_at")
+    first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
+    if first is None:
+        return False
+    bulk_id, user_name, role, application_id = (value or "" for value in first)
+    leased_rows = run_transaction(lambda tx: _lease(tx, bulk_id, user_name))
+    if leased_rows is None:
+        return False
+    operator = project_operator(user_name, role, application_id) if role else current_operator(user_name)
+    until = time.monotonic() + STEP_SECONDS
+    try:
+        remaining = run(operator, bulk_id, is_over=lambda: time.monotonic() >= until).remaining
+    except PermissionDenied, NotFound:
+        run_idempotent_transaction(lambda tx: _deny(tx, leased_rows, bulk_id, user_name))
+        return True
+    # A step ends early with tasks left only if the database is unavailable. The caller should then pause.
+    was_interrupted = remaining > 0 and time.monotonic() < until
+    # If tasks remain, the next step is due now, behind the operations that have waited longer.
+    run_idempotent_transaction(lambda tx: leased_rows.update(run_at=tx.now_us if remaining else None))
+    return not was_interrupted
+
+
+def _lease(tx: Tx, bulk_id: str, user_name: str) -> QuerySet[BulkOperation] | None:
+    """Returns a query that matches the operation while this lease holds, or None if the operation is taken."""
+    operation = BulkOperation.objects.filter(pk=bulk_id, run_by=user_name)
+    lease_until = to_datetime(tx.now_us + LEASE_SECONDS * US_PER_SECOND)
+    is_ours = operation.filter(run_at__lte=to_datetime(tx.now_us)).update(run_at=lease_until)
+    return operation.filter(run_at=lease_until) if is_ours else None
+
+
+def _deny(tx: Tx, leased: QuerySet[BulkOperation], bulk_id: str, user_name: str) -> None:
+    if leased.update(run_at=None, is_denied=True):
+        reason = f"{user_name} does not have permission for this operation"
+        audit.write(tx, audit.SYSTEM, "bulk.stop", "bulk", bulk_id, reason=reason)

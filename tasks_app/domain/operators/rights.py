@@ -3,16 +3,19 @@
 `allowed` checks a permission and returns the principal that domain functions require, so a page cannot omit the check.
 """
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
+from typing import Any, Final
+from urllib.parse import quote
 
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Permission, User
 from django.db import IntegrityError
 
-from tasks_app import errors
-from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app import errors, ids
+from tasks_app.contract.logins import Login, LoginRefused, Refusal
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import count_parts
@@ -21,7 +24,12 @@ from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, set_applic
 from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
 from tasks_app.ids import is_id
 from tasks_app.limits import REASON_LENGTH_MAX
-from tasks_app.models import ActorKind, Application, Credential, Namespace, OperatorTenant
+from tasks_app.models import ActorKind, Application, BulkOperation, Credential, Namespace, OperatorTenant
+
+NAME_LENGTH_MAX: Final = 150
+_ORBIT_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app")
+# These concern the whole server, not one application.
+_SERVER_MODELS: Final = ("node", "recoveryrun", "operatortenant")
 
 
 class Right(Enum):
@@ -49,6 +57,9 @@ class Right(Enum):
     MANAGE_CREDENTIALS = "tasks_app.manage_credentials"
     MANAGE_WEBHOOKS = "tasks_app.manage_webhooks"
     EXPORT_AUDIT = "tasks_app.export_audit"
+
+
+_SERVER_RIGHTS: Final = frozenset({Right.CREATE_TENANTS.value, Right.SET_APPLICATION_QUOTAS.value})
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,3 +188,58 @@ def revoke(operator: Operator, credential: Credential, *, reason: str) -> None:
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
     reason = clean_reason(reason)
     run_transaction(lambda tx: credentials.revoke_credential(tx, credential.pk, actor=operator.actor, reason=reason))
+
+
+def record_task_export(
+    operator: Operator, *, file_format: str, with_payloads: bool, filters: Mapping[str, str]
+) -> None:
+    """Raises PermissionDenied. Call this before reading any task, so that an interrupted export is recorded too."""
+    operator.require(Right.EXPORT_TASKS)
+    if with_payloads:
+        operator.require(Right.READ_PAYLOAD)
+    data = {"format": file_format, "with_payloads": with_payloads, "filters": dict(filters)}
+
+    def run(tx: Tx) -> None:
+        audit.write(tx, operator.actor, "tasks.export", "export", ids.new_id(tx.now_us), data=data)
+
+    run_transaction(run)
+
+
+def admit_project_user(application_name: str, login: Login) -> Operator:
+    """Returns the operator for one request, whose `login` the project has vouched for.
+
+    It also updates the role in the user's running bulk operations, because the server learns of a change only here.
+    """
+    application_id = Application.objects.filter(name=application_name).values_list("pk", flat=True).first()
+    if application_id is None:
+        raise LoginRefused(Refusal.NO_APPLICATION)
+    name, role = _name(application_name, login), login.role.value
+    running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING, run_by=name, run_application_id=application_id)
+    if outdated := list(running.exclude(run_role=role).values_list("pk", flat=True)):
+        run_idempotent_transaction(lambda tx: running.filter(pk__in=outdated).update(run_role=role))
+    return project_operator(name, role, application_id)
+
+
+def project_operator(name: str, role: str, application_id: str) -> Operator:
+    """A role has the permissions of the group with its name, except those that concern the whole server."""
+    granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
+    names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
+    rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS
+    return Operator(name, rights, application_ids=frozenset({application_id}), project_role=role)
+
+
+def _name(application_name: str, login: Login) -> str:
+    """Returns a name such as `alice (shop/42)`: the user's name, then the application and the user's ID.
+
+    The ending keeps projects from imitating each other's users. The space keeps them from imitating an account on the
+    server, whose name cannot contain one.
+    """
+    # Unprintable characters become escape sequences.
+    user_name = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in login.user_name)
+    identity = f"{application_name}/{quote(login.user_id, safe='@', errors='surrogatepass')}"
+    if len(identity) > NAME_LENGTH_MAX * 2 // 3:  # leaves at least a third of the length for the user's name
+        identity = f"{application_name[:32]}…{hashlib.sha256(identity.encode()).hexdigest()[:32]}"
+    room = NAME_LENGTH_MAX - len(f" ({identity})")
+    if len(user_name) > room:
+        user_name = f"{user_name[: room - 1]}…"
+    return f"{user_name} ({identity})"

@@ -3,9 +3,12 @@
 A plan that is declared in code cannot be edited, because its workers would undo the edit.
 """
 
+import hashlib
 import json
 from collections.abc import Callable, Collection
 
+from tasks_app.contract.outbox.rows import Position
+from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans import firing, plans, task_history
@@ -17,6 +20,8 @@ from tasks_app.models import Plan
 from tasks_app.states import Action
 
 _DECLARED = "the plan is declared in code; change it there and deploy"
+
+_COLUMNS = ("schedule_id", "outbox_id", "outbox_position", "written_at", "updated_at")
 
 
 def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revision: int, actor: Actor) -> Plan:
@@ -115,3 +120,28 @@ def replace_definition(
         changes |= {"source": None, "removed": False}
         data = {"version": changes["active_version"], "previous_version": plan.active_version}
         plans.write(tx, actor, "plan.edit", plan, changes, data=data)
+
+
+class Overtaken(Exception):
+    """A later change of the schedule has been applied."""
+
+
+def advance_position(namespace_id: str, plan_names: Collection[str], position: Position, tx: Tx) -> None:
+    """Locks the schedule's position until the end of the transaction, and moves it to this change. Raises Overtaken.
+
+    Each of the plan's current and former names has a position, so that the order survives the renaming of its task.
+    """
+    for name in sorted(plan_names):
+        _advance(hashlib.sha256(f"{namespace_id}{position.outbox}{name}".encode()).hexdigest()[:32], position, tx)
+
+
+def _advance(schedule_id: str, position: Position, tx: Tx) -> None:
+    insert, params = insert_statement("orbit_schedule_position", _COLUMNS, [(schedule_id, *position, tx.now_us)])
+    lock = tx.dialect.on_conflict("orbit_schedule_position", ["schedule_id"], {"updated_at": "{new}"})
+    tx.execute(f"{insert} {lock}", params)
+    select = "SELECT outbox_id, outbox_position, written_at FROM orbit_schedule_position WHERE schedule_id = %s"
+    (latest,) = tx.rows(select, [schedule_id])
+    if position.precedes(Position(*latest)):
+        raise Overtaken
+    update = "UPDATE orbit_schedule_position SET outbox_position = %s, written_at = %s WHERE schedule_id = %s"
+    tx.execute(update, [position.number, position.written_at, schedule_id])

@@ -1,8 +1,12 @@
-"""Makes the stored plans of a source equal to those that its code declares, in one transaction."""
+"""Makes the stored plans of a source equal to those that its code declares, in one transaction.
+
+A rename creates a new plan, which inherits from the former one. The former plan's row stays, because the code of a
+rollback knows only the former name.
+"""
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -10,7 +14,7 @@ from django.db.models import F
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.plans import firing, following, plans, refreshing, renames, sources, task_history
+from tasks_app.domain.plans import firing, following, plans, refreshing, sources, task_history
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
 from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.applications import require_name
@@ -22,6 +26,8 @@ from tasks_app.states import Action
 PLANS_MAX: Final = 1_000  # in one set
 TASKS_MAX: Final = 10_000  # in one set
 ALIASES_MAX: Final = 10_000  # in one set
+
+Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
 
 
 @dataclass(slots=True)
@@ -61,7 +67,7 @@ def sync(
     worker_id: str,
     declared: Sequence[tuple[str, PlanDefinition]],
     *,
-    aliases: renames.Aliases,
+    aliases: Aliases,
     actor: Actor,
     tasks: Sequence[DeclaredTask] = (),
     options_digest: str | None = None,
@@ -87,7 +93,7 @@ def sync(
         if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
         synced = _apply(tx, caller, actor, source, definitions, aliases, max_plans=max_plans, fire_first=fire_first)
-        renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
+        prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
@@ -127,7 +133,7 @@ def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) 
     return definitions
 
 
-def _check_aliases(definitions: Mapping[str, PlanDefinition], aliases: renames.Aliases) -> None:
+def _check_aliases(definitions: Mapping[str, PlanDefinition], aliases: Aliases) -> None:
     if sum(map(len, aliases.values())) > ALIASES_MAX:
         raise InvalidArgument.field("plans", f"must have at most {ALIASES_MAX} aliases in total", maximum=ALIASES_MAX)
     for index, name in enumerate(definitions):
@@ -165,7 +171,7 @@ def _apply(
     actor: Actor,
     source: str,
     definitions: Mapping[str, PlanDefinition],
-    aliases: renames.Aliases,
+    aliases: Aliases,
     *,
     max_plans: int | None,
     fire_first: bool,
@@ -180,7 +186,7 @@ def _apply(
     # The plans that were renamed are read before the next loop removes them, which erases their fire times.
     of_namespace = Plan.objects.filter(namespace_id=caller.namespace_id)
     predecessors = {
-        name: renames.predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))
+        name: predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))
         for name in difference.added
     }
     result = Synced(in_effect=True, removed=difference.dropped, conflicts=difference.conflicts)
@@ -192,7 +198,7 @@ def _apply(
         if name in locked:
             plan, before = locked[name]
             if former is not None and not former.removed:
-                renames.copy_pause(tx, actor, former, plan)
+                copy_pause(tx, actor, former, plan)
             if plan.removed and not plan.paused:  # The plan will run again, so it counts against the limit.
                 plans.require_below_plan_limit(caller.namespace_id, max_plans)
             _update(tx, actor, source, plan, before, definitions[name])
@@ -204,7 +210,7 @@ def _apply(
             )
             result.created.append(name)
         if former is not None:
-            renames.inherit_fire_times(plan, definitions[name], former)
+            inherit_fire_times(plan, definitions[name], former)
     return result
 
 
@@ -232,3 +238,34 @@ def _update(
 ) -> None:
     changes = plans.switch_definition(tx, plan, before, definition) | {"source": source, "removed": False}
     plans.write(tx, actor, "plan.sync", plan, changes, data={"source": source, "version": changes["active_version"]})
+
+
+def predecessor(former: Iterable[Plan]) -> Plan | None:
+    return min(former, key=lambda plan: (plan.removed, not plan.paused, plan.name), default=None)
+
+
+def inherit_fire_times(plan: Plan, definition: PlanDefinition, former: Plan) -> None:
+    """Copies the predecessor's fire times if the schedule is the same, so that a rename does not restart an interval.
+
+    `former` was read before this sync removed it. If it was removed even then, it has no fire times to pass on.
+    """
+    before = plans.active_definition(former)
+    if not former.removed and before is not None and before.has_schedule_of(definition):
+        Plan.objects.filter(pk=plan.pk).update(activated_at=former.activated_at, next_fire_at=former.next_fire_at)
+
+
+def copy_pause(tx: Tx, actor: Actor, origin: Plan, removed: Plan) -> None:
+    if removed.paused != origin.paused:
+        action = "plan.pause" if origin.paused else "plan.resume"
+        plans.write(tx, actor, action, removed, {"paused": origin.paused, "note": origin.note}, reason=origin.note)
+
+
+def prepare_rollback(tx: Tx, actor: Actor, namespace_id: str, source: str, aliases: Aliases) -> None:
+    """Copies each plan's pause to the removed plans with its former names, so that a rollback keeps it."""
+    of_source = Plan.objects.filter(namespace_id=namespace_id, source=source)
+    former_names = {alias for names in aliases.values() for alias in names}
+    for removed in of_source.filter(removed=True, name__in=former_names):
+        successors = [name for name, former in aliases.items() if removed.name in former]
+        successor = of_source.filter(name__in=successors).order_by("-paused", "name").first()
+        if successor is not None and successor.paused != removed.paused:
+            copy_pause(tx, actor, successor, of_source.select_for_update().get(pk=removed.pk))

@@ -6,24 +6,31 @@ later position, and is still read (docs/internals/decisions/history.md).
 
 A feed that nobody has read can have a long history of unsequenced events. So a reader that wants only new events gets a
 time, `since`, and sequences and reads only the events from then on. A `since` of 0 means all events.
+
+Retention does not delete in the feed's order, so a position alone cannot show whether a reader has missed an entry. A
+new reader would pass the places of entries that were deleted before it began. Each reader therefore has a time,
+`complete_from`, and has missed only the deleted entries from after that time which it had not reached. A
+`complete_from` of 0 covers all entries.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Min, Q, QuerySet
+from django.db.models import Max, Min, Q, QuerySet
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.bookmarks import bookmarks, start_time
-from tasks_app.databases.index_hints import PRIMARY, using_index
+from tasks_app.databases.index_hints import PRIMARY, using_index, with_ids
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, database_now_us, reading, run_transaction
 from tasks_app.domain.core.records.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.models import Event, EventHead
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
+from tasks_app.limits import MS_PER_DAY
+from tasks_app.models import Event, EventHead, FeedEntryKind, FeedPruning
 
 SEQUENCE_BATCH: Final = 1000
 ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
@@ -32,6 +39,8 @@ _BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is trie
 _COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # the most from event time to commit
 _ID_LEAD_US: Final = 2 * US_PER_SECOND  # The time in an ID can be this far ahead of the clock.
 _POSITION_MAX: Final = 2**63 - 1
+
+_US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
 
 
 class Place(NamedTuple):
@@ -288,3 +297,60 @@ def in_order(events: Iterable[_Unsequenced]) -> list[_Unsequenced]:
     for event in sorted(by_time, key=lambda event: event.revision):
         by_task[event.task_id].append(event)
     return [by_task[event.task_id].popleft() for event in by_time]
+
+
+class DeletedEntry(NamedTuple):
+    namespace_id: str
+    queue_id: str  # empty for a kind of entry that belongs to no queue
+    position: int | None
+    created_at: datetime
+
+
+def record_deleted_events(event_ids: Collection[str]) -> None:
+    """Call this in the transaction that deletes the events, while they still exist."""
+    rows = with_ids(Event, event_ids).values_list(*DeletedEntry._fields)
+    record_deleted_entries(FeedEntryKind.EVENT, map(DeletedEntry._make, rows))
+
+
+def record_deleted_entries(kind: FeedEntryKind, entries: Iterable[DeletedEntry]) -> None:
+    """Call this in a transaction."""
+    by_queue: dict[tuple[str, str], list[DeletedEntry]] = defaultdict(list)
+    for entry in entries:
+        by_queue[entry.namespace_id, entry.queue_id].append(entry)
+    for (namespace_id, queue_id), deleted in sorted(by_queue.items()):
+        row, _ = FeedPruning.objects.select_for_update().get_or_create(
+            namespace_id=namespace_id, kind=kind, queue_id=queue_id
+        )
+        for entry in deleted:
+            if entry.position is None:
+                row.unsequenced_at = max(entry.created_at, row.unsequenced_at or entry.created_at)
+            else:
+                row.position = max(entry.position, row.position)
+                row.sequenced_at = max(entry.created_at, row.sequenced_at or entry.created_at)
+        row.save(update_fields=["position", "sequenced_at", "unsequenced_at"])
+
+
+def has_missed(principal: Principal, kinds: Collection[FeedEntryKind], place: Place, complete_from: int) -> bool:
+    """Returns whether an entry that the reader has yet to get is deleted. Call it after reading from `place`."""
+    start = to_datetime(max(complete_from, place.since))
+    # Nobody has read an entry that had no position.
+    is_unread = Q(unsequenced_at__gt=start) | Q(position__gt=place.position, sequenced_at__gt=start)
+    prunings = FeedPruning.objects.filter(is_unread, namespace_id=principal.namespace_id, kind__in=kinds)
+    if principal.queue_scope is not None:
+        prunings = prunings.filter(Q(queue_id__in=sorted(principal.queue_scope)) | Q(kind=FeedEntryKind.OPERATION))
+    return prunings.exists()
+
+
+def complete_from_for_new_reader(namespace_id: str) -> int:
+    """Returns the `complete_from` of a reader that begins now.
+
+    It is well after the deleted entries, so that retention can go on while the reader catches up with the history.
+    """
+    newest = FeedPruning.objects.filter(namespace_id=namespace_id).aggregate(Max("sequenced_at"), Max("unsequenced_at"))
+    times = [from_datetime(time) for time in newest.values() if time is not None]
+    return max(*times, start_of_day(database_now_us())) if times else 0
+
+
+def start_of_day(at_us: int) -> int:
+    """Rounds a time down. Cursors hold `complete_from`, so an event then has the same cursor for a day's readers."""
+    return at_us - at_us % _US_PER_DAY

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
-from tasks_app.contract.messages import NO_SUCH_TASK
-from tasks_app.contract.tags import decode_tags
+from tasks_app.contract.limits import NO_SUCH_TASK, decode_tags
 from tasks_app.databases.dialect import placeholders
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tenants.credentials import Principal

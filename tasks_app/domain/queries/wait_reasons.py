@@ -14,7 +14,7 @@ from django.db.models import Count, Q, Subquery
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
-from tasks_app.domain.limits import key_gates, paused_handlers
+from tasks_app.domain.limits import key_gates, queue_limits
 from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import ClosedReason, KeyGate
 from tasks_app.domain.sequences import sequences
@@ -359,7 +359,7 @@ def _ahead(tx: Tx, task: Task) -> int:
     dispatch_at, available_at = from_datetime(task.dispatch_at), from_datetime(task.available_at)
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
     total = 0
-    paused = paused_handlers.in_queue(tx, task.queue_id)
+    paused = queue_limits.paused_handlers_in(tx, task.queue_id)
     for lane in (Lane.OPEN, Lane.KEYED):
         prefix = [task.queue_id, TaskState.READY.value, *key_params, lane.value]
         handler_ref = 0

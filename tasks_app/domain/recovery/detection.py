@@ -6,7 +6,7 @@ The sign is a task that a client has a receipt for, but that the database does n
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.domain.retention import cutoff_of, short_history
+from tasks_app.domain.retention import cutoff_of, succeeded_tasks
 from tasks_app.instants import from_datetime
 from tasks_app.models import Task
 from tasks_app.models.nodes import DatabaseIdentity, Node
@@ -21,7 +21,7 @@ def has_lost(task_id: str) -> bool:
     return not (
         Task.objects.filter(pk=task_id).exists()
         or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)
-        or task_id <= short_history.deleted_until()
+        or task_id <= succeeded_tasks.deleted_until()
         or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
         or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
     )

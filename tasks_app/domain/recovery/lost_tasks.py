@@ -1,4 +1,4 @@
-"""Submits again the tasks that were accepted after a backup, from the entries in a project's outbox.
+"""Submits the tasks that a restore has lost: those in a project's outbox, and the scheduled runs that were due.
 
 The outbox is never written to. An entry that was sent has its task's ID, and the task gets that ID again. A *pending*
 entry has no ID, but may have been sent too: the outbox may come from the same backup, or its relay may have stopped
@@ -6,6 +6,9 @@ before it recorded the receipt. So its task is recovered as well, and the relay 
 
 Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The creator can be
 recognized, because the task's ID ends with a *mark*: a few digits derived from the creator's idempotency key.
+
+The restored database has no record of the scheduled runs since the backup, so a server would treat them as missed, and
+could repeat them.
 """
 
 from collections import Counter, defaultdict
@@ -19,7 +22,7 @@ from django.conf import settings
 from msgspec import structs
 
 from tasks_app import ids
-from tasks_app.contract.generated_keys import is_outbox_key
+from tasks_app.contract.idempotency_keys import is_outbox_key
 from tasks_app.contract.outbox.rows import Position
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
@@ -27,13 +30,16 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.core.submission.outbox_requests import read_request, submission_of
 from tasks_app.domain.core.submission.submission import IfHeld, Submission, accept_some
 from tasks_app.domain.merging.unique_keys import MARK_DIGITS, mark_of, new_task_id
+from tasks_app.domain.plans import firing
+from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
+from tasks_app.domain.plans.schedule import BadSchedule, due
 from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod, fate_if_due
-from tasks_app.domain.retention import cutoff_of, short_history
+from tasks_app.domain.retention import cutoff_of, succeeded_tasks
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.errors import OrbitError, Unavailable
-from tasks_app.instants import US_PER_MS
-from tasks_app.models import IdempotencyRecord, Operation, Task
+from tasks_app.errors import InvalidArgument, OrbitError, Unavailable
+from tasks_app.instants import US_PER_MS, from_datetime
+from tasks_app.models import IdempotencyRecord, Operation, Plan, PlanVersion, Task
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times
 
 BATCH_ENTRIES: Final = 100
@@ -79,7 +85,7 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
     # For each task that still exists: whether it is a unique task of this namespace, which other calls can join.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
-    deleted_until = short_history.deleted_until()
+    deleted_until = succeeded_tasks.deleted_until()
     for entry in unrecorded:
         task_exists = entry.task_id in can_be_joined
         if not task_exists:
@@ -253,3 +259,31 @@ def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str
                 refusals[submission.key] = outcome
         submissions = submissions[len(outcomes) :]
     return refusals
+
+
+def recover_scheduled_runs(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
+    """Returns the fates of the due runs, of which an overlap rule may skip some, and a line for each broken plan."""
+    fates: Counter[Fate] = Counter()
+    failures = []
+    overdue = Plan.objects.filter(next_fire_at__lte=period.ended_at)
+    for plan in overdue.order_by("pk"):
+        try:
+            definition = stored_definition(PlanVersion.objects.get(plan=plan, version=plan.active_version).definition)
+            fates.update(_due_runs(plan, definition, period))
+        except (InvalidArgument, BadSchedule) as error:
+            failures.append(f"schedule {plan}: {error}")
+            continue
+        if not dry_run:
+            firing.fire_after_restore(plan, definition, until=period.ended_at, restored_at=period.token)
+    return fates, failures
+
+
+def _due_runs(plan: Plan, definition: PlanDefinition, period: LostPeriod) -> list[Fate]:
+    next_at = None if plan.next_fire_at is None else from_datetime(plan.next_fire_at)
+    anchor = from_datetime(plan.activated_at)
+    runs = 0
+    while next_at is not None and next_at <= period.ended_at:
+        found = due(definition.timing(), anchor=anchor, next_fire_at=next_at, now_us=period.ended_at)
+        runs += len(found.fire)
+        next_at = found.next_fire_at
+    return [fate_if_due(definition.task.retry.mode)] * runs

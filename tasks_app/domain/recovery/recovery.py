@@ -16,13 +16,12 @@ from tasks_app import ids
 from tasks_app.contract.fingerprints import CHECK_SECONDS
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain import audit
-from tasks_app.domain.recovery import kept_tasks, lost_tasks, schedules
+from tasks_app.domain.recovery import kept_tasks, lost_tasks
 from tasks_app.domain.recovery.lost_tasks import Entry
 from tasks_app.domain.recovery.period import ACTOR, Fate, LostPeriod
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
-from tasks_app.domain.upkeep.copies import CopyGuard
-from tasks_app.domain.upkeep.identity import create_identity
+from tasks_app.domain.upkeep.copies import CopyGuard, create_identity
 from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Attempt, BulkOperation, EventHead, Queue
@@ -66,7 +65,7 @@ def recover(
         time.sleep(CHECK_SECONDS)  # A server that was left running notices the recovery within this time.
         run_idempotent_transaction(lambda tx: running_operations.update(run_at=None))
     report.kept = kept_tasks.recover(period, dry_run=dry_run)
-    report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
+    report.scheduled, schedule_failures = lost_tasks.recover_scheduled_runs(period, dry_run=dry_run)
     report.lost, entry_failures = lost_tasks.recover(period, lost, dry_run=dry_run)
     report.failures = schedule_failures + entry_failures
     if not dry_run:

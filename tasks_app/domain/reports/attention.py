@@ -15,9 +15,9 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.core.records.wake_index import due_by_application
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.reports.starvation import starving_priorities
+from tasks_app.domain.reports.statistics import starving_priorities
 from tasks_app.instants import US_PER_SECOND, from_datetime
-from tasks_app.models import Application, HandlerPause, Namespace, Node, Plan, Queue, Task, Webhook
+from tasks_app.models import Application, FairnessKey, HandlerPause, Namespace, Node, Plan, Queue, Task, Webhook
 from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
@@ -271,3 +271,23 @@ def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
             is_truncated = is_truncated or sum(group.count for group in of_namespace) == GROUPED_MAX
             groups += of_namespace
     return sorted(groups, key=lambda group: (-group.count, group.queue, group.handler)), is_truncated
+
+
+def held_queues(tenants: Tenants = None) -> AttentionSummary:
+    held = Queue.objects.filter(held_until__gt=database_now_us())
+    return _summarize_holds(filter_by_tenants(held, "application_id", tenants), FULL_NAME)
+
+
+def held_keys(tenants: Tenants = None) -> AttentionSummary:
+    """Summarizes the keys on hold. No index has their times, so it reads keys only if their queue reports a hold."""
+    now_us = database_now_us()
+    queues = filter_by_tenants(Queue.objects.filter(keys_held_until__gt=now_us), "application_id", tenants)
+    held = FairnessKey.objects.filter(queue_id__in=list(queues.values_list("pk", flat=True)), held_until__gt=now_us)
+    return _summarize_holds(held, ("queue__name", "fairness_key"))
+
+
+def _summarize_holds(held: QuerySet[Any], names: Sequence[str]) -> AttentionSummary:
+    found = list(held.order_by("-held_until").values_list("held_until", *names)[: COUNTED_MAX + 1])
+    ends_at = from_datetime(found[0][0]) if found else None
+    # Nothing records when a hold began, so `oldest_at` is None.
+    return AttentionSummary(len(found), None, tuple(" / ".join(parts) for _until, *parts in found), ends_at=ends_at)

@@ -14,12 +14,12 @@ from typing import Final
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.contract.generated_keys import is_direct_key, is_outbox_key
+from tasks_app.contract.idempotency_keys import is_direct_key, is_outbox_key
 from tasks_app.contract.outbox.pruning import Release
 from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.retention import queries, short_history
+from tasks_app.domain.retention import kind, succeeded_tasks
 from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, Found, cutoff_of
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import IdempotencyRecord, Operation, Task
@@ -29,11 +29,11 @@ GENERATED_KEYS: Final = "generated keys"
 
 
 def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    days = short_history.generated_key_days()
+    days = succeeded_tasks.generated_key_days()
     if days is None:
         return Found([], continue_after=None)
     floor_id = _floor_of_early_deletions(days)
-    rows, continue_after = queries.oldest_rows(
+    rows, continue_after = kind.oldest_rows(
         tx, "orbit_idempotency_record", "record_id", "idempotency_key, task_id", max(after, floor_id), cutoff, size
     )
     task_by_record = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
@@ -47,7 +47,7 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
 
     A key without a record is left out: a restore may have lost its task, and `orbit_recover` then needs the entry.
     """
-    days = short_history.succeeded_days()
+    days = succeeded_tasks.succeeded_days()
     if days is None or not keys:
         return Release(days, [])
     records = _records_visible_to(principal, keys)
@@ -59,11 +59,11 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
 
     def delete_records(tx: Tx) -> int:
         # After a restore, this tells recovery that retention has deleted the tasks up to this ID. They were not lost.
-        short_history.note_deleted(max(deleted_task_ids))
+        succeeded_tasks.note_deleted(max(deleted_task_ids))
         where = f"record_id IN ({dialect.placeholders(generated_ids)})"
         return tx.execute(f"DELETE FROM orbit_idempotency_record WHERE {where}", generated_ids)
 
-    if generated_ids and short_history.generated_key_days() is not None:
+    if generated_ids and succeeded_tasks.generated_key_days() is not None:
         telemetry.PRUNED.labels(kind=GENERATED_KEYS).inc(run_idempotent_transaction(delete_records))
     return Release(days, [record.idempotency_key for record in released_records])
 

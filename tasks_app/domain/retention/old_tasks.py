@@ -1,4 +1,8 @@
-"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters."""
+"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
+
+An expired child is kept while a replay of its workflow would read it. A workflow is a task that has recorded steps or
+signals.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -11,12 +15,14 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.retention import queries, task_trees, workflow_children
-from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now
+from tasks_app.domain.queries.replay_order import chains
+from tasks_app.domain.retention import kind, task_trees
+from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
 from tasks_app.domain.retention.pacing import ROWS_MAX
-from tasks_app.domain.retention.queries import delete_statement
 from tasks_app.domain.retention.task_trees import ExpiredTask
+from tasks_app.domain.workflows.inheritance import NEVER_STARTED
 from tasks_app.models import Child, SequencePlace, Task
+from tasks_app.states import Steps, TaskState
 
 
 class _OldTask(NamedTuple):
@@ -35,7 +41,7 @@ def dead_letters_days() -> int:
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
-    rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
+    rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     tasks = [_OldTask(*row) for row in rows]
 
     needed = _with_existing_replay(tasks) | _halting_a_sequence(tasks)
@@ -94,10 +100,10 @@ def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
     """Leaves out the children whose results may be read again: by an unfinished parent, or by a parent's replay."""
     parents = dict(Child.objects.filter(child_id__in=task_ids).values_list("child_id", "parent_id"))
     with_parent_ids = [(task_id, parents.get(task_id)) for task_id in task_ids]
-    without_unfinished_parent = queries.of_ended_tasks(with_parent_ids, as_of=now_us)
+    without_unfinished_parent = kind.of_ended_tasks(with_parent_ids, as_of=now_us)
     # If a parent has steps and ended without success, its replay would read its children and their replays. They stay.
-    all_parents = workflow_children.parents_of_replays(task_ids) | parents
-    return workflow_children.deletable_among(without_unfinished_parent, all_parents)
+    all_parents = parents_of_replays(task_ids) | parents
+    return deletable_among(without_unfinished_parent, all_parents)
 
 
 def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
@@ -134,3 +140,35 @@ def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequ
     statements.append(delete_statement("orbit_pruned_children", "parent_id", task_ids))
     statements.append(delete_statement("orbit_task", "task_id", task_ids))
     return tx.script(statements)[-1]
+
+
+def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
+    """An unsuccessful workflow keeps its children, because its replay would read them.
+
+    Any other unsuccessful parent keeps those that never started, because its replay would submit them again.
+    """
+    if not parents:
+        return list(expired)
+    unsuccessful = with_ids(Task, set(parents.values())).exclude(state=TaskState.SUCCEEDED)
+    steps_by_parent = dict(unsuccessful.values_list("pk", "steps"))
+    never_started: set[str] = set()
+    if Steps.NONE in steps_by_parent.values():
+        never_started.update(with_ids(Task, expired).filter(NEVER_STARTED).values_list("pk", flat=True))
+    deletable = []
+    for task_id in sorted(expired):  # A parent's ID is before those of its children.
+        parent_steps = steps_by_parent.get(parents.get(task_id, ""))
+        is_needed = parent_steps is not None and (parent_steps != Steps.NONE or task_id in never_started)
+        if not is_needed:
+            deletable.append(task_id)
+            steps_by_parent.pop(task_id, None)  # If this task is itself a parent, its children can go with it.
+    return deletable
+
+
+def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
+    """If the parent had ended before a child's replay, no `Child` row links the two, so this uses the original's."""
+    first_originals = {}
+    for task_id, chain in chains(task_ids, "replayed_from").items():
+        if len(chain) > 1:
+            first_originals[task_id] = chain[-1]
+    parents = dict(Child.objects.filter(child_id__in=first_originals.values()).values_list("child_id", "parent_id"))
+    return {task_id: parents[original] for task_id, original in first_originals.items() if original in parents}

@@ -32,20 +32,9 @@ from dataclasses import replace
 from django.conf import settings
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.queries import feed_gaps
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.retention import (
-    deleted_plans,
-    generated_keys,
-    old_tasks,
-    old_throughput,
-    queries,
-    receipts,
-    short_history,
-    simple_kinds,
-    submission_audit,
-    succeeded_tasks,
-)
+from tasks_app.domain.retention import generated_keys, kind, old_tasks, simple_kinds, submission_audit, succeeded_tasks
 from tasks_app.domain.retention.kind import Kind, Scan
 from tasks_app.domain.retention.simple_kinds import (
     deleting_from,
@@ -57,8 +46,8 @@ from tasks_app.models import Burst, UniqueKey
 
 
 def _delete_events(tx: Tx, event_ids: Sequence[str], cutoff: int) -> int:
-    feed_gaps.record_deleted_events(event_ids)
-    return queries.delete_rows(tx, "orbit_event", "event_id", event_ids)
+    event_feed.record_deleted_events(event_ids)
+    return kind.delete_rows(tx, "orbit_event", "event_id", event_ids)
 
 
 _BUILT_IN_KINDS = (
@@ -73,7 +62,7 @@ _BUILT_IN_KINDS = (
     Kind(
         "succeeded",
         # `succeeded_days` is None if succeeded tasks have no period of their own. The kind then finds nothing.
-        lambda: short_history.succeeded_days() or settings.ORBIT.retain_tasks_days,
+        lambda: succeeded_tasks.succeeded_days() or settings.ORBIT.retain_tasks_days,
         succeeded_tasks.find_succeeded,
         succeeded_tasks.delete_succeeded,
         Scan.FROM_LAST_ROUND,
@@ -87,13 +76,13 @@ _BUILT_IN_KINDS = (
     Kind(
         "receipts",
         lambda: settings.ORBIT.retain_receipts_days,
-        receipts.find,
+        simple_kinds.find_receipts,
         deleting_from("orbit_idempotency_record", "record_id"),
         Scan.FROM_LAST_ROUND,
     ),
     Kind(
         generated_keys.GENERATED_KEYS,
-        lambda: short_history.generated_key_days() or settings.ORBIT.retain_receipts_days,
+        lambda: succeeded_tasks.generated_key_days() or settings.ORBIT.retain_receipts_days,
         generated_keys.find_generated_keys,
         deleting_from("orbit_idempotency_record", "record_id"),
         Scan.FROM_LAST_ROUND,
@@ -105,7 +94,13 @@ _BUILT_IN_KINDS = (
         deleting_from("orbit_plan_firing", "id"),
         start_after=0,
     ),
-    Kind("deleted plans", old_tasks.dead_letters_days, deleted_plans.find, deleted_plans.delete, Scan.ONCE_PER_REVISIT),
+    Kind(
+        "deleted plans",
+        old_tasks.dead_letters_days,
+        simple_kinds.find_deleted_plans,
+        simple_kinds.delete_plans,
+        Scan.ONCE_PER_REVISIT,
+    ),
     expiring_with_newest_task("bursts", Burst, "orbit_burst", "burst_id"),
     expiring_with_newest_task("unique keys", UniqueKey, "orbit_unique_key", "key_id"),
     Kind(
@@ -134,7 +129,7 @@ _BUILT_IN_KINDS = (
     ),
     expiring_by_age("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days),
     expiring_by_age("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days),
-    Kind("throughput", lambda: throughput.KEPT_DAYS, old_throughput.find, old_throughput.delete),
+    Kind("throughput", lambda: throughput.KEPT_DAYS, simple_kinds.find_old_throughput, simple_kinds.delete_throughput),
 )
 _kinds = {kind.name: kind for kind in _BUILT_IN_KINDS}
 

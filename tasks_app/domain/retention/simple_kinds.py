@@ -1,28 +1,32 @@
-"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both."""
+"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both.
+
+A span, the time that one row of throughput sums up, is its length and beginning.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from django.conf import settings
-from django.db.models import Q
+from django.db.models import Exists, OuterRef, Q
 
+from tasks_app.contract.idempotency_keys import repeating_task_of
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.merging.stopping import with_key_of_stopping_task
-from tasks_app.domain.retention import queries
-from tasks_app.domain.retention.kind import Found, Kind, Scan, assumed_now
-from tasks_app.domain.upkeep.checks import Row
-from tasks_app.instants import from_datetime
-from tasks_app.models import Burst, PlanFiring, Task, UniqueKey
+from tasks_app.domain.merging.overlaps import with_key_of_stopping_task
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.retention import kind
+from tasks_app.domain.retention.kind import Found, Kind, Row, Scan, assumed_now
+from tasks_app.instants import US_PER_SECOND, from_datetime
+from tasks_app.models import Burst, Plan, PlanFiring, PlanVersion, RunTally, Task, Throughput, UniqueKey
 from tasks_app.states import REPLAYABLE
 
 
 def expiring_by_age(
-    name: str, table: str, id_column: str, days: Callable[[], int], *, where: str = queries.ANY_ROW
+    name: str, table: str, id_column: str, days: Callable[[], int], *, where: str = kind.ANY_ROW
 ) -> Kind:
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         matches = f"CASE WHEN {where} THEN 1 ELSE 0 END"
-        rows, continue_after = queries.oldest_rows(tx, table, id_column, matches, after, cutoff, size)
+        rows, continue_after = kind.oldest_rows(tx, table, id_column, matches, after, cutoff, size)
         return Found([row_id for row_id, is_match in rows if is_match], continue_after)
 
     return Kind(name, days, find, deleting_from(table, id_column, where), Scan.FROM_LAST_ROUND)
@@ -30,8 +34,8 @@ def expiring_by_age(
 
 def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Callable[[], int]) -> Kind:
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-        rows, continue_after = queries.oldest_rows(tx, table, id_column, "task_id", after, cutoff, size)
-        return Found(queries.of_ended_tasks(rows, as_of=assumed_now(cutoff, days())), continue_after)
+        rows, continue_after = kind.oldest_rows(tx, table, id_column, "task_id", after, cutoff, size)
+        return Found(kind.of_ended_tasks(rows, as_of=assumed_now(cutoff, days())), continue_after)
 
     return Kind(name, days, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
 
@@ -40,15 +44,15 @@ def find_schedule_positions(tx: Tx, after: str, cutoff: int, size: int) -> Found
     """The IDs are hashes, so all rows are read."""
     select = "SELECT schedule_id, updated_at FROM orbit_schedule_position WHERE schedule_id > %s ORDER BY schedule_id"
     rows = tx.rows(f"{select} LIMIT {size}", [after])
-    return Found([row_id for row_id, updated_at in rows if updated_at < cutoff], queries.last_id_if_full(rows, size))
+    return Found([row_id for row_id, updated_at in rows if updated_at < cutoff], kind.last_id_if_full(rows, size))
 
 
 def delete_schedule_positions(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
-    return queries.delete_rows(tx, "orbit_schedule_position", "schedule_id", row_ids, f"updated_at < {cutoff:d}")
+    return kind.delete_rows(tx, "orbit_schedule_position", "schedule_id", row_ids, f"updated_at < {cutoff:d}")
 
 
-def deleting_from(table: str, id_column: str, where: str = queries.ANY_ROW) -> Callable[[Tx, Sequence[Any], int], int]:
-    return lambda tx, row_ids, cutoff: queries.delete_rows(tx, table, id_column, row_ids, where)
+def deleting_from(table: str, id_column: str, where: str = kind.ANY_ROW) -> Callable[[Tx, Sequence[Any], int], int]:
+    return lambda tx, row_ids, cutoff: kind.delete_rows(tx, table, id_column, row_ids, where)
 
 
 def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: str, id_column: str) -> Kind:
@@ -59,7 +63,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
         # The IDs are hashes, so the whole table is read. It holds the keys in use, and those of kept tasks.
         sql = f"SELECT {id_column}, task_id FROM {table} WHERE {id_column} > %s ORDER BY {id_column} LIMIT {size}"
         rows = tx.rows(sql, [after])
-        return Found(_of_tasks_ended_before(rows, cutoff, kept_states), queries.last_id_if_full(rows, size))
+        return Found(_of_tasks_ended_before(rows, cutoff, kept_states), kind.last_id_if_full(rows, size))
 
     def delete(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
         # The rows are checked again under their locks, because a submit may have reused one for a new task.
@@ -69,7 +73,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
         needed = _following_unfinished_task(task_ids) if model is Burst else with_key_of_stopping_task(tx, task_ids)
         unneeded_rows = [(row_id, task_id) for row_id, task_id in rows if task_id not in needed]
         expired_ids = _of_tasks_ended_before(unneeded_rows, cutoff, kept_states)
-        return queries.delete_rows(tx, table, id_column, expired_ids) if expired_ids else 0
+        return kind.delete_rows(tx, table, id_column, expired_ids) if expired_ids else 0
 
     return Kind(name, lambda: 0, find, delete)  # The period is 0 days, so `cutoff` is the present.
 
@@ -92,11 +96,11 @@ def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:
     rows = PlanFiring.objects.filter(id__gt=after).order_by("id").values_list("id", "task_id", "created_at")[:size]
     old = [(firing_id, task_id) for firing_id, task_id, created_at in rows if from_datetime(created_at) < cutoff]
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
-    return Found(queries.of_ended_tasks(old, as_of=now_us), queries.last_id_if_full(old, size))
+    return Found(kind.of_ended_tasks(old, as_of=now_us), kind.last_id_if_full(old, size))
 
 
 def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    rows, continue_after = queries.oldest_rows(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
+    rows, continue_after = kind.oldest_rows(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
     existing = set(with_ids(Task, {task_id for _, task_id in rows}).values_list("pk", flat=True))
     return Found([call_id for call_id, task_id in rows if task_id not in existing], continue_after)
 
@@ -108,7 +112,54 @@ def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
             "(SELECT COUNT(*) FROM orbit_merge m JOIN orbit_task t ON t.task_id = m.task_id"
             f" WHERE m.merge_id = {table}.merge_id AND (t.finished_at IS NULL OR t.finished_at >= {cutoff:d}))"
         )
-        rows, continue_after = queries.oldest_rows(tx, table, id_column, is_needed, after, cutoff, size)
+        rows, continue_after = kind.oldest_rows(tx, table, id_column, is_needed, after, cutoff, size)
         return Found([row_id for row_id, needed in rows if not needed], continue_after)
 
     return Kind(name, lambda: 1, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
+
+
+def find_deleted_plans(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """A firing is kept while its task is unfinished."""
+    has_firings = Exists(PlanFiring.objects.filter(plan_id=OuterRef("pk")))
+    expired = Plan.objects.filter(~has_firings, pk__gt=after, deleted_at__lt=cutoff).order_by("pk")
+    plan_ids = list(expired.values_list("pk", flat=True)[:size])
+    continue_after = plan_ids[-1] if len(plan_ids) == size else None
+    return Found(plan_ids, continue_after)
+
+
+def delete_plans(tx: Tx, plan_ids: Sequence[str], cutoff: int) -> int:
+    locked = list(with_ids(Plan, plan_ids).select_for_update(skip_locked=True).values_list("pk", flat=True))
+    PlanVersion.objects.filter(plan_id__in=locked).delete()
+    return Plan.objects.filter(pk__in=locked).delete()[0]
+
+
+def find_old_throughput(tx: Tx, after: Any, cutoff: int, size: int) -> Found:
+    now_us = assumed_now(cutoff, throughput.KEPT_DAYS)
+    expired: list[Row] = []
+    for span_seconds, kept_seconds in throughput.KEPT_SECONDS.items():
+        old = Throughput.objects.filter(span_seconds=span_seconds, began_at__lt=now_us - kept_seconds * US_PER_SECOND)
+        beginnings = old.order_by("began_at").values_list("began_at", flat=True).distinct()[:size]
+        expired += [(span_seconds, began_at) for began_at in beginnings]
+    return Found(expired[:size], continue_after=None)
+
+
+def delete_throughput(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
+    for span, at in spans:
+        # `RunTally` may have stored spans that are gone from `Throughput`.
+        RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()
+    return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
+
+
+def find_receipts(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Finds the old records of ended tasks, except those whose keys a workflow or a parent may repeat.
+
+    Such a key names the task that first used it. That task is kept for as long as it or a replay of it can run.
+    """
+    columns = "task_id, idempotency_key"
+    rows, continue_after = kind.oldest_rows(tx, "orbit_idempotency_record", "record_id", columns, after, cutoff, size)
+    caller_by_record = {record_id: repeating_task_of(key) for record_id, _, key in rows}
+    caller_ids = {task_id for task_id in caller_by_record.values() if task_id is not None}
+    existing = set(with_ids(Task, caller_ids).values_list("pk", flat=True)) if caller_ids else set()
+    unneeded = [(record_id, task_id) for record_id, task_id, _ in rows if caller_by_record[record_id] not in existing]
+    now_us = assumed_now(cutoff, settings.ORBIT.retain_receipts_days)
+    return Found(kind.of_ended_tasks(unneeded, as_of=now_us), continue_after)

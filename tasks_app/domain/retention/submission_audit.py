@@ -10,7 +10,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.retention import queries
+from tasks_app.domain.retention import kind
 from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, Found, cutoff_of
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import ActorKind, AuditPosition, Operation
@@ -23,7 +23,7 @@ SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.s
 def find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     after = after or _stored_position()
     columns = "object_id, actor_kind, action"
-    rows, _ = queries.oldest_rows(tx, "orbit_audit_entry", "audit_id", columns, after, cutoff, size)
+    rows, _ = kind.oldest_rows(tx, "orbit_audit_entry", "audit_id", columns, after, cutoff, size)
     submissions = [
         (audit_id, task_id)
         for audit_id, task_id, actor_kind, action in rows
@@ -31,7 +31,7 @@ def find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     ]
     # Even a read that reached the cutoff returns its last ID, so that the ID is passed to `save_position`.
     continue_after = rows[-1][0] if rows else None
-    return Found(queries.of_ended_tasks(submissions), continue_after)
+    return Found(kind.of_ended_tasks(submissions), continue_after)
 
 
 def submissions_audited_from() -> int:

@@ -10,30 +10,30 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.queries import feed_gaps
+from tasks_app.domain.queries import event_feed
 from tasks_app.domain.queries.reads import children_sql
 from tasks_app.domain.queries.replay_order import in_batches
-from tasks_app.domain.retention import queries, short_history, task_trees
-from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now
+from tasks_app.domain.retention import kind, task_trees
+from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
 from tasks_app.domain.retention.old_tasks import delete_locked_tasks
 from tasks_app.domain.retention.pacing import ROWS_MAX
-from tasks_app.domain.retention.queries import delete_statement
 from tasks_app.domain.retention.submission_audit import SUBMISSION_ACTIONS, SUBMISSION_ACTORS
 from tasks_app.domain.retention.task_trees import ExpiredTask
-from tasks_app.models import AuditEntry, Event, Operation, Task, Webhook
+from tasks_app.limits import SUCCEEDED_DAYS
+from tasks_app.models import AuditEntry, Event, Operation, ShortHistory, Task, Webhook
 from tasks_app.states import TaskState
 
 _IS_LIVE: Final = "t.state <> 'SUCCEEDED' OR t.finished_at >= %s"  # The parameter is the cutoff.
 
 
 def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    days = short_history.succeeded_days()
+    days = succeeded_days()
     if days is None:
         return Found([], continue_after=None)
     # Tasks that are past the general period too are left to `old_tasks.find_tasks`.
     tasks_cutoff = assumed_now(cutoff, days) - settings.ORBIT.retain_tasks_days * US_PER_DAY
     columns = "state, finished_at, parent_task_id"
-    rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
+    rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     parent_by_task = {
         task_id: parent_id
         for task_id, state, finished_at, parent_id in rows
@@ -48,7 +48,7 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Starts after the newest succeeded task that was deleted, because the table begins with weeks of failed tasks."""
-    return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
+    return find_succeeded(tx, after or deleted_until(), cutoff, size)
 
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
@@ -59,7 +59,7 @@ def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
         return 0
     locked_ids = [task.task_id for task in tasks]
     deleted = delete_locked_tasks(tx, tasks, run_first=_delete_history_statements(tx, locked_ids))
-    short_history.note_deleted(max(locked_ids))  # Last, because it locks a row that relays' requests update too.
+    note_deleted(max(locked_ids))  # Last, because it locks a row that relays' requests update too.
     return deleted
 
 
@@ -133,12 +133,12 @@ def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
     )
     statements = []
     # A period that the operator has set for events or audit entries takes precedence, so those rows then stay.
-    if not short_history.is_configured("retain_events_days"):
+    if not has_short_history("retain_events_days"):
         event_ids = [event_id for (event_id,) in events]
         for row_ids in in_batches(event_ids, ROWS_MAX):
-            feed_gaps.record_deleted_events(row_ids)
+            event_feed.record_deleted_events(row_ids)
             statements.append(delete_statement("orbit_event", "event_id", row_ids))
-    if not short_history.is_configured("retain_audit_days", "retain_submission_audit_days"):
+    if not has_short_history("retain_audit_days", "retain_submission_audit_days"):
         audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]
         for row_ids in in_batches(audit_ids, ROWS_MAX):
             statements.append(delete_statement("orbit_audit_entry", "audit_id", row_ids))
@@ -151,3 +151,41 @@ def _events(task_ids: Collection[str]) -> QuerySet[Event]:
 
 def _audit_entries(task_ids: Collection[str]) -> QuerySet[AuditEntry]:
     return using_index(AuditEntry.objects.filter(object_id__in=list(task_ids)), "audit_of_object")
+
+
+def succeeded_days() -> int | None:
+    """Returns how long succeeded tasks are kept, or None if they are kept like all others."""
+    config = settings.ORBIT
+    if config.retain_succeeded_days is not None:
+        return int(config.retain_succeeded_days)
+    # The shorter default applies only if the operator chose no period for tasks. It also does not apply to a database
+    # from before ORBIT_RETAIN_SUCCEEDED, which `needs_setting` marks.
+    if has_short_history("retain_tasks_days") or ShortHistory.objects.filter(needs_setting=True).exists():
+        return None
+    # Logs can be read only through their task, so a task is kept at least as long as its logs.
+    return int(min(max(SUCCEEDED_DAYS, config.retain_task_logs_days), config.retain_tasks_days))
+
+
+def generated_key_days() -> int | None:
+    """Returns how long the idempotency keys that the SDK generated are kept, or None if as long as all others."""
+    return None if has_short_history("retain_receipts_days") else succeeded_days()
+
+
+def has_short_history(*setting_names: str) -> bool:
+    return any(name in settings.ORBIT.given for name in setting_names)
+
+
+def deleted_until() -> str:
+    """Returns the highest ID of a succeeded task that was deleted early, or whose generated key was.
+
+    Recovery takes a missing task with a lower or equal ID as deleted, not as lost in a restore. It cannot compute this
+    bound from the period, because the period may have changed since.
+    """
+    return ShortHistory.objects.values_list("deleted_until", flat=True).first() or ""
+
+
+def note_deleted(task_id: str) -> None:
+    """Call it in the transaction that deletes the task or its key."""
+    if not ShortHistory.objects.exists():
+        ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
+    ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)

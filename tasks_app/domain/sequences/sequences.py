@@ -17,7 +17,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.records import late_attempts, rows
 from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.domain.merging import stopping
+from tasks_app.domain.merging import overlaps
 from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
 from tasks_app.models import SequencePlace, Task
 from tasks_app.states import FINAL_STATES, TaskState
@@ -117,7 +117,7 @@ def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None,
     sequence.head_id = place.task_id
     sequence.head_position = place.position
     if is_still_running:
-        sequence.recheck_at = tx.now_us + stopping.RECHECK_US
+        sequence.recheck_at = tx.now_us + overlaps.RECHECK_US
         sequence.halted_at = None
     elif head is None:
         sequence.recheck_at = tx.now_us
@@ -155,7 +155,7 @@ def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collec
 
 def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
     # A task that is accepted while another with its unique key is stopping gets a delay, so only those are checked.
-    must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
+    must_wait = overlaps.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
     for task, due_at in heads:
         now_us = max(tx.now_us, task.created_at)  # It may have been accepted after we read the clock.

@@ -10,7 +10,7 @@ from tasks_app.contract.declarations import printable_fault
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.fairness import resource_waiters
+from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
@@ -149,7 +149,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
         # maintenance rechecks the keys that were marked above.
         marked = ResourceKey.objects.filter(namespace_id=namespace_id, recheck_at__isnull=False)
         for resource_ref in list(marked.order_by("resource_ref").values_list("resource_ref", flat=True)):
-            run_transaction(partial(resource_waiters.recheck, resource_ref=resource_ref))
+            run_transaction(partial(backlogs.recheck_resource_waiters, resource_ref=resource_ref))
 
 
 def limit_text(value: Any) -> str:

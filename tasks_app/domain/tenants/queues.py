@@ -12,18 +12,20 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, astuple, replace
 
 from tasks_app import ids, limits
-from tasks_app.contract.declarations import Fault, Message, Name, between, choice, doc, value_faults
+from tasks_app.contract.declarations import Fault, Message, Name, between, choice, doc, printable_fault, value_faults
 from tasks_app.contract.task_fields import Priority
-from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.fairness import key_settings
+from tasks_app.domain.fairness import backlogs, key_settings
+from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import (
     AlreadyExists,
+    InvalidArgument,
     NotFound,
     PermissionDenied,
     RevisionConflict,
@@ -316,3 +318,37 @@ def page(
     rows = list(queues.order_by("queue_id")[: limit + 1])
     continue_after = rows[limit - 1].queue_id if len(rows) > limit else None
     return rows[:limit], continue_after
+
+
+def lift_hold(principal: Principal, queue_id: str, key: str | None = None, *, actor: Actor) -> Queue:
+    """Ends the hold of `key`, or else the queue's own, if there is one. Snoozed tasks keep their times."""
+    if key is not None and (fault := printable_fault(key, length_max=limits.NAME_LENGTH_MAX)):
+        raise InvalidArgument.field("key", fault)
+
+    def run(tx: Tx) -> Queue:
+        queue = get(authorize(tx, principal, Action.QUEUES_MANAGE), queue_id, lock=True)
+        was_lifted = _lift_from_queue(tx, queue_id) if key is None else _lift_from_key(tx, queue_id, key)
+        if was_lifted:
+            data = None if key is None else {"key": key}
+            audit.write(tx, actor, "queue.lift_hold", "queue", queue_id, namespace_id=queue.namespace_id, data=data)
+            hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=queue.namespace_id, queue_id=queue_id)
+            tx.after_commit(lambda: publish(hint))
+            queue.refresh_from_db()
+        return queue
+
+    return run_idempotent_transaction(run)
+
+
+def _lift_from_queue(tx: Tx, queue_id: str) -> bool:
+    return bool(Queue.objects.filter(pk=queue_id, held_until__gt=tx.now_us).update(held_until=None))
+
+
+def _lift_from_key(tx: Tx, queue_id: str, key: str) -> bool:
+    held = FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key, held_until__gt=tx.now_us)
+    if not held.update(held_until=None):
+        return False
+    # The key's rows in `orbit_key_backlog` still say that it is held, so they are recomputed.
+    changes = KeyChanges()
+    changes.of(queue_id, key)
+    backlogs.apply(tx, changes)
+    return True

@@ -14,7 +14,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import count_parts
 from tasks_app.models import Application, AuditEntry, Queue
-from tasks_app.models.counts import count_sql
+from tasks_app.models.tenancy import count_sql
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, UNFINISHED
 
 CHUNK: Final = 1000

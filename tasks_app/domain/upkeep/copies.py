@@ -7,6 +7,7 @@ transaction, so it is enough to refuse those.
 
 import logging
 import math
+import secrets
 import time
 from collections.abc import Sequence
 
@@ -15,9 +16,8 @@ from django.db import ProgrammingError, connections
 
 from tasks_app.contract.fingerprints import CHECK_SECONDS, Fingerprint, take_fingerprint
 from tasks_app.databases import transactions
-from tasks_app.databases.transactions import DATABASE, Tx, run_idempotent_transaction
-from tasks_app.domain.tenants.project_outboxes import RELEASED
-from tasks_app.domain.upkeep.identity import create_identity
+from tasks_app.databases.transactions import DATABASE, Tx, run_idempotent_transaction, run_transaction
+from tasks_app.domain.tenants.projects import RELEASED
 from tasks_app.models import Namespace
 from tasks_app.models.nodes import DatabaseIdentity
 from tasks_app.runtime import readiness
@@ -129,3 +129,14 @@ def _stored() -> DatabaseIdentity:
     except ProgrammingError as error:
         raise DatabaseHeld("the database's fingerprint cannot be read: run manage.py migrate") from error
     return identity or DatabaseIdentity()
+
+
+def database_id() -> str:
+    """The first call chooses the ID. Any number of nodes may make that call at once."""
+    run_transaction(lambda tx: create_identity())
+    return str(DatabaseIdentity.objects.get().database_id)
+
+
+def create_identity() -> None:
+    proposed = DatabaseIdentity(identity_id=1, database_id=secrets.token_hex(16))
+    DatabaseIdentity.objects.bulk_create([proposed], ignore_conflicts=True)

@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from tasks_app.contract.sensitive import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
+from tasks_app.contract.limits import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.controls.replays import was_undone

@@ -27,9 +27,8 @@ from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.merging.merged_calls import Calls
 from tasks_app.domain.queries.replay_order import chains, in_batches
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.domain.workflows.cancel_blockers import defer_blockers
 from tasks_app.domain.workflows.children import flows_among
-from tasks_app.domain.workflows.tree_walk import Member, Root, TreeWalk, take_remainder, with_remainders
+from tasks_app.domain.workflows.tree_walk import Member, Root, TreeWalk, defer_blockers, take_remainder, with_remainders
 from tasks_app.errors import FailedPrecondition, OrbitError
 from tasks_app.models import Child, Event, Task
 from tasks_app.states import FINAL_STATES, EventType, TaskState

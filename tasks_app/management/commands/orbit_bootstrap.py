@@ -12,8 +12,7 @@ from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS
 from tasks_app.domain.tenants.bootstrap import BootstrapRequest, Superuser, bootstrap
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
-from tasks_app.management.credential_files import write_credential_file
-from tasks_app.management.password_files import read_password
+from tasks_app.management.secret_files import read_password, write_credential_file
 from tasks_app.states import Action, Policy
 
 ACTOR = audit.command("orbit_bootstrap")

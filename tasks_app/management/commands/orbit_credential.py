@@ -10,14 +10,14 @@ from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
-from tasks_app.domain.tenants import credentials, project_credentials
+from tasks_app.domain.tenants import credentials, projects
 from tasks_app.domain.tenants.applications import find_namespace
 from tasks_app.domain.tenants.credentials import Expiry, issue_for_file, revoke_credential, rotate_credential
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
 from tasks_app.management.base import ServerCommand
-from tasks_app.management.credential_files import write_credential_file
+from tasks_app.management.secret_files import write_credential_file
 from tasks_app.models import Credential
 
 ACTOR = audit.command("orbit_credential")
@@ -117,7 +117,7 @@ class Command(ServerCommand):
 
 def _is_in_use_by_project(credential_id: str) -> bool:
     credential = Credential.objects.filter(pk=credential_id).first() if is_id(credential_id) else None
-    return credential is not None and project_credentials.is_in_use_by_project(credential)
+    return credential is not None and projects.is_in_use_by_project(credential)
 
 
 def _issue(options: dict[str, Any]) -> str:

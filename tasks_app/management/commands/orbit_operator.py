@@ -12,7 +12,7 @@ from tasks_app.domain.operators import rights, second_factors
 from tasks_app.domain.tenants import applications
 from tasks_app.management import arguments, tables
 from tasks_app.management.base import ServerCommand
-from tasks_app.management.credential_files import write_secret_file
+from tasks_app.management.secret_files import write_secret_file
 from tasks_app.models import Application
 
 ACTOR = audit.command("orbit_operator")

@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.domain import audit
-from tasks_app.domain.tenants.project_outboxes import release_namespace
+from tasks_app.domain.tenants.projects import release_namespace
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 from django.urls import resolve
 
-from tasks_app.api.authentication import failures
+from tasks_app.api.endpoints import failures
 from tasks_app.states import Action
 from tests.lifecycle_app.site import GID, Site, confirm, failure, make_site, progress
 from tests.lifecycle_app.world import Operations

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orbit_project.serving.admission.callers import Callers
+from orbit_project.serving.admission import Callers
 from tasks_app.domain.tenants.credentials import owner_of
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, answered, head

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from orbit_project.serving.server_limits import SOCKETS_PER_TURN
-from orbit_project.serving.sockets.fair_selector import FairSelector
+from orbit_project.serving.sockets.event_loop import FairSelector
 from tasks_app.runtime.overload import Load
 from tests.orbit_project.serving.conftest import TinyNode, head
 from tests.support.serving.raw_websockets import handshake

@@ -7,7 +7,7 @@ import pytest
 from websockets.sync.client import connect
 
 from orbit_project.serving.http.client_addresses import Caller, caller
-from tasks_app.api.requests.local_requests import is_local
+from tasks_app.api.requests.context import is_local
 from tests.orbit_project.serving.conftest import StartNode
 
 PROXIES = (ip_network("127.0.0.1/32"), ip_network("10.0.0.0/8"))

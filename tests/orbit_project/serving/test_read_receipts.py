@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from orbit_project.serving.sockets.read_receipts import ReadReceipts
+from orbit_project.serving.sockets.websockets import ReadReceipts
 from tasks_app.limits import UNREAD_BYTES_MAX
 
 
@@ -30,7 +30,7 @@ async def test_only_the_answer_to_a_ping_ends_the_wait(other_pong):
 
 
 async def test_a_peer_that_never_answers_pings_waits_only_once(monkeypatch):
-    monkeypatch.setattr("orbit_project.serving.sockets.read_receipts.FIRST_PONG_SECONDS", 0)
+    monkeypatch.setattr("orbit_project.serving.sockets.websockets.FIRST_PONG_SECONDS", 0)
     receipts = ReadReceipts(lambda payload: None)
     await asyncio.wait_for(await waiting(receipts), 30)
 

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from orbit_project.serving.admission.throttle import Throttle
-from orbit_project.serving.subscriptions import shared_reads
+from orbit_project.serving.admission import Throttle
+from orbit_project.serving.subscriptions import subscribers
 from orbit_project.serving.subscriptions import subscription as subscription_module
 from orbit_project.serving.subscriptions.subscribers import Subscribers
 from orbit_project.serving.subscriptions.subscription import Subscription
@@ -29,7 +29,7 @@ def token_for_first_queue(tenant, *actions: str) -> str:
 
 
 def read(subscription):
-    return shared_reads.read([subscription])[subscription]
+    return subscribers.read_for_group([subscription])[subscription]
 
 
 def test_each_kind_of_message_needs_its_permission(tenant):
@@ -77,7 +77,7 @@ def test_a_shared_read_respects_each_place_scope_and_revocation(tenant):
     Credential.objects.filter(pk=revoked.principal.credential_id).update(revoked_at=now())
     outside, inside = submit(tenant, queue_id=make_queue(tenant)), submit(tenant)
 
-    outcomes = shared_reads.read([revoked, confined, late, early])
+    outcomes = subscribers.read_for_group([revoked, confined, late, early])
 
     assert task_ids(outcomes[early]) == [first, outside, inside]
     assert task_ids(outcomes[late]) == [outside, inside]
@@ -90,12 +90,12 @@ def test_a_member_that_is_a_page_behind_makes_no_other_repeat_or_miss_an_event(t
     old = [submit(tenant) for _ in range(3)]
     quick = caught_up(tenant.token)
     new = submit(tenant)
-    for module in (shared_reads, subscription_module):
+    for module in (subscribers, subscription_module):
         monkeypatch.setattr(module, "PAGE_LIMIT_MAX", 2)
 
-    outcomes = shared_reads.read([slow, quick])
+    outcomes = subscribers.read_for_group([slow, quick])
 
-    assert shared_reads.group_key(slow) != shared_reads.group_key(quick)
+    assert subscribers.group_key(slow) != subscribers.group_key(quick)
     assert task_ids(outcomes[slow] + read(slow)) == [*old, new]
     assert task_ids(outcomes[quick] + read(quick)) == [new]
 
@@ -106,7 +106,7 @@ def test_subscribers_who_are_up_to_date_cost_the_statements_of_one(tenant):
     for members in (group[:1], group):
         submit(tenant)
         with statements() as seen:
-            shared_reads.read(members)
+            subscribers.read_for_group(members)
         counts.append(len(seen))
 
     assert counts[1] <= counts[0]
@@ -126,7 +126,7 @@ def test_subscribers_who_ask_together_share_a_read_that_survives_a_disconnection
         first.cancel()
         return await asyncio.gather(*others)
 
-    monkeypatch.setattr(shared_reads, "read", read_nothing)
+    monkeypatch.setattr(subscribers, "read_for_group", read_nothing)
 
     assert (asyncio.run(read_together()), reads) == ([[]] * 4, [5])
 

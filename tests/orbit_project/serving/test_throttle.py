@@ -12,7 +12,7 @@ import pytest
 from websockets.sync.client import connect
 
 from orbit_project.serving import server_limits
-from orbit_project.serving.admission.throttle import CHECK_SECONDS, RETENTION_CHECKS, Kind, Throttle
+from orbit_project.serving.admission import CHECK_SECONDS, RETENTION_CHECKS, Kind, Throttle
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import PoolSaturated
 from tests.orbit_project.serving.conftest import StartNode, head

@@ -24,8 +24,7 @@ from prometheus_client import generate_latest
 
 from orbit_project.config.configuration import load
 from orbit_project.config.logs import logging_settings
-from orbit_project.serving import server_limits
-from orbit_project.serving.admission import throttle
+from orbit_project.serving import admission, server_limits
 from orbit_project.serving.sockets.event_loop import SOCKETS
 from tasks_app import limits
 from tasks_app.api.requests import long_polling
@@ -225,7 +224,7 @@ def main(
         changed=lambda held: {wait.key for wait in held if State.revision > wait.seen},
         owner_of=lambda token: TokenOwner(token, token, "", "", "") if token.startswith("tenant-") else None,
         relay=HintRelay(),
-        throttle=throttle.Throttle(Load()),
+        throttle=admission.Throttle(Load()),
     )
     signal.signal(signal.SIGUSR1, lambda *_: State.released.set())
     node.run(listener, drain_seconds=drain, on_ready=lambda: print(f"ready on {port}"))
@@ -241,5 +240,5 @@ if __name__ == "__main__":
     )
     options = json.loads(sys.argv[1])
     for name in filter(str.isupper, list(options)):
-        setattr(next(one for one in (server_limits, limits, throttle) if hasattr(one, name)), name, options.pop(name))
+        setattr(next(one for one in (server_limits, limits, admission) if hasattr(one, name)), name, options.pop(name))
     main(**options)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk.cli.cron_warnings import step_warnings
+from orbit_sdk.cli.commands.plans import step_warnings
 from tests.sdk.cli.conftest import Orbit, write
 from tests.sdk.fake_api import NOW, OTHER, QUEUE, TASK, FakeApi, accepted_object, batch_item, batch_object, plan_object
 

@@ -11,9 +11,9 @@ import time
 from typing import Any
 
 from orbit_sdk import Context, Worker
-from orbit_sdk.worker.session import reserve
+from orbit_sdk.worker.session import offers
 
-vars(reserve).update(json.loads(sys.argv[3]))
+vars(offers).update(json.loads(sys.argv[3]))
 worker = Worker.from_env(queues=[sys.argv[1]], concurrency=int(sys.argv[2]))
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import BatchItem, OrbitClient, TaskState, errors
-from orbit_sdk.cli.commands import cancel_all
+from orbit_sdk.cli.commands import bulk
 from orbit_sdk.cli.root import run
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.testing import InMemoryOrbit
@@ -78,11 +78,11 @@ def test_the_command_cancels_only_what_was_confirmed(node, orbit: OrbitClient, q
     assert run([*command, "--yes", "--created-to", "2026-12-27 08:30"]) == 2
     assert run([*command, "--dry-run"]) == 0
     assert capsys.readouterr().out == "2 tasks would be canceled\n"
-    monkeypatch.setattr(cancel_all, "_can_ask", lambda: True)
-    monkeypatch.setattr(cancel_all, "confirm", lambda question, err: False)
+    monkeypatch.setattr(bulk, "_can_ask", lambda: True)
+    monkeypatch.setattr(bulk, "confirm", lambda question, err: False)
     assert run(command) == 1 and not canceled(orbit, queue)
 
-    monkeypatch.setattr(cancel_all, "confirm", lambda question, err: submit(orbit, queue))
+    monkeypatch.setattr(bulk, "confirm", lambda question, err: submit(orbit, queue))
     assert run(command) == 0 and canceled(orbit, queue) == confirmed
     assert capsys.readouterr().out == "2 tasks matched: 2 canceled\n"
     assert run(["--json", *command, "--yes"]) == 0

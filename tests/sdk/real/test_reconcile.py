@@ -129,7 +129,7 @@ def test_calls_that_hang_hold_up_no_task_no_other_call_and_no_shutdown(
     orbit: OrbitClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("orbit_sdk.worker.session.inquiries.SLOW_SECONDS", 0.1)
-    monkeypatch.setattr("orbit_sdk.worker.running.inquiry_threads.CALLS_PER_HANDLER_MAX", 5)
+    monkeypatch.setattr("orbit_sdk.worker.running.inquiries.CALLS_PER_HANDLER_MAX", 5)
     queue, release, hanging = orbit.create_queue("hanging").name, threading.Event(), []
     worker = Worker.from_credentials(orbit.credentials, queues=[queue], concurrency=1)
     worker.handler("hang", reconcile=lambda ctx, order: hanging.append(order) or release.wait() and None)(time_out)

@@ -8,7 +8,7 @@ import pytest
 
 from orbit_sdk import AsyncOrbitClient, OrbitClient, TaskState, errors
 from orbit_sdk.client.answers import one
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.encoding.wire import Answer
 from orbit_sdk.models.tasks import Receipt, Task
 from tests.sdk.fake_api import a_task

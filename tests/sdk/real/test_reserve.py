@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from orbit_sdk import BatchItem, Context, OrbitClient, RetryPolicy, SubmitTask, Worker
-from orbit_sdk.worker.session import reserve
+from orbit_sdk.worker.session import offers
+from orbit_sdk.worker.session.offers import STALL_SECONDS_MAX
 from orbit_sdk.worker.session.protocol import WorkerProtocol
-from orbit_sdk.worker.session.reserve import STALL_SECONDS_MAX
 from tests.sdk.fake_api import a_task
 from tests.support.deadlines import expire_leases
 from tests.support.fixtures import RunningOrbit
@@ -46,7 +46,7 @@ def node(orbit_server: RunningOrbit) -> RunningOrbit:
 @pytest.fixture(autouse=True)
 def steady_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in STEADY_RESERVE.items():
-        monkeypatch.setattr(reserve, name, value)
+        monkeypatch.setattr(offers, name, value)
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def test_a_reserve_behind_a_long_task_goes_to_an_idle_worker(
 
     def block_in_front_of_a_reserve(ctx: Context, payload: Any) -> None:
         if first._runtime.protocol.slots.offers_without_slot():
-            monkeypatch.setattr(reserve, "STALL_SECONDS_MAX", STALL_SECONDS_MAX)
+            monkeypatch.setattr(offers, "STALL_SECONDS_MAX", STALL_SECONDS_MAX)
             is_blocked.set()
             may_end.wait(120)
 

@@ -12,7 +12,7 @@ import pytest
 from orbit_sdk import OrbitClient, ReconcileResult, SubmitTask, Worker, errors
 from orbit_sdk.cli.commands import unknown
 from orbit_sdk.cli.root import run
-from orbit_sdk.client import reconciliations
+from orbit_sdk.client import bulk
 from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.fake_api import a_task
 from tests.support.sdk.silent_bank import time_out
@@ -41,7 +41,7 @@ def make_unknown(request: pytest.FixtureRequest) -> Callable[..., list[str]]:
 
 
 def test_the_client_resolves_a_selection_and_lists_what_changed(either_orbit: OrbitClient, make_unknown, monkeypatch):
-    monkeypatch.setattr(reconciliations, "REQUEST_TASKS_MAX", 2)
+    monkeypatch.setattr(bulk, "REQUEST_TASKS_MAX", 2)
     client, queue = either_orbit, either_orbit.create_queue(f"sdk-{secrets.token_hex(6)}").name
     changed, *others = make_unknown(client, queue, 3)
     (incident_id,) = {task.incident_id for task in client.list_unknown_tasks(queue=queue)}

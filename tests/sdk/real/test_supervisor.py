@@ -32,10 +32,10 @@ import ctypes, os, pathlib, time
 from concurrent.futures import ThreadPoolExecutor
 from orbit_sdk import ConfigError, Worker
 from orbit_sdk.worker.running import stuck
-from orbit_sdk.worker.supervision import child, health
+from orbit_sdk.worker.supervision import health, supervisor
 
-child.SILENT_SECONDS_MIN = float(os.environ.get("SILENT", child.SILENT_SECONDS_MIN))
-child.STARTUP_SECONDS = float(os.environ.get("STARTUP", child.STARTUP_SECONDS))
+supervisor.SILENT_SECONDS_MIN = float(os.environ.get("SILENT", supervisor.SILENT_SECONDS_MIN))
+supervisor.STARTUP_SECONDS = float(os.environ.get("STARTUP", supervisor.STARTUP_SECONDS))
 health.LIVE_SECONDS = 2
 if "STARTUP" in os.environ and os.getpid() != os.getsid(0):
     time.sleep(600)

@@ -14,7 +14,7 @@ from django.db import connections
 
 from orbit_sdk import Context, Worker, WorkerStuck
 from orbit_sdk.worker.databases import django_connections
-from orbit_sdk.worker.running import execution, stuck, traces
+from orbit_sdk.worker.running import execution, stuck
 from tests.sdk.fake_node import QUEUE, FakeNode
 from tests.sdk.worker.running import MakeWorker
 from tests.support import wire
@@ -62,7 +62,7 @@ def test_an_outcome_is_reported_while_an_observer_blocks(node, worker, release, 
         block_logging("orbit_sdk.handler", release, monkeypatch)
     elif observer == "span":
         pytest.importorskip("opentelemetry.trace")
-        monkeypatch.setattr(traces, "_span", span)
+        monkeypatch.setattr(execution, "_span", span)
     else:
         monkeypatch.setattr(django_connections, "_connections", slow_connections)
     worker.handler("h")(handle_async if is_async else handle)

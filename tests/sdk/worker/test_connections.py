@@ -7,14 +7,14 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.worker.connecting.handshake import (
+from orbit_sdk.worker.connecting import (
     PROTOCOL_ERROR,
     VIOLATIONS_MAX,
     ConnectionFailure,
     Connector,
+    Link,
     WorkerRefused,
 )
-from orbit_sdk.worker.connecting.link import Link
 from orbit_sdk.worker.session.connection import SILENCE_SECONDS_MAX
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.messages import Profile
@@ -70,7 +70,7 @@ def test_only_consecutive_protocol_errors_are_final() -> None:
 
 
 def test_listed_nodes_are_tried_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orbit_sdk.worker.connecting.handshake.open_websocket", AsyncMock(side_effect=OSError))
+    monkeypatch.setattr("orbit_sdk.worker.connecting.open_websocket", AsyncMock(side_effect=OSError))
     recorded = Recorded(FIRST, SECOND)
     for _ in range(3):
         with pytest.raises(ConnectionFailure):

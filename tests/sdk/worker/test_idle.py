@@ -10,15 +10,15 @@ import pytest
 
 from orbit_sdk.worker.reporting.pulse import Pulse
 from orbit_sdk.worker.runtime import Runtime
-from orbit_sdk.worker.supervision import child, supervisor
+from orbit_sdk.worker.supervision import supervisor
 from orbit_sdk.worker.supervision.process import SupervisedProcess
 from tests.sdk.worker.running import holding
 from tests.support.waiting import eventually
 
 STEADY_CHILD = f"""
 import os
-os.write(int(os.environ["{child.PULSE_VARIABLE}"]), {child.BEAT_FORMAT.pack(True, 0, 3600, 3600)})
-os.read(int(os.environ["{child.SOCKET_VARIABLE}"]), 1)
+os.write(int(os.environ["{supervisor.PULSE_VARIABLE}"]), {supervisor.BEAT_FORMAT.pack(True, 0, 3600, 3600)})
+os.read(int(os.environ["{supervisor.SOCKET_VARIABLE}"]), 1)
 """
 
 

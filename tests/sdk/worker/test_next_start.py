@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk.worker.session.reserve import REVIEW_SECONDS, STALL_SECONDS_MAX
+from orbit_sdk.worker.session.offers import REVIEW_SECONDS, STALL_SECONDS_MAX
 from tasks_app.states import Policy
 from tests.support.sdk.worker_session import LEASE_UNTIL, Message, Session
 

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from orbit_sdk.worker.session.reserve import (
+from orbit_sdk.worker.session.offers import (
     COVERED_SECONDS,
     REFILL_SECONDS_MAX,
     STALL_SECONDS_MAX,

@@ -3,8 +3,7 @@
 import pytest
 
 from orbit_sdk.worker import WorkerStuck
-from orbit_sdk.worker.stopping.reasons import Stopping, StopReason
-from orbit_sdk.worker.stopping.recycling import HANDOVER_SECONDS
+from orbit_sdk.worker.stopping.reasons import HANDOVER_SECONDS, Stopping, StopReason
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import threading
 from functools import partial
 
-from orbit_sdk.worker.running.executors import ThreadPool
+from orbit_sdk.worker.running.runners import ThreadPool
 from tests.support.waiting import eventually
 
 THREADS = 3

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.test import Client
 
-from tasks_app.domain.operators import bulk, bulk_runner
+from tasks_app.domain.operators import bulk
 from tasks_app.models import BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, url
 from tests.support.waiting import eventually
@@ -33,7 +33,7 @@ def run_operations() -> None:
     """Does a node's work until no operation is running."""
 
     def is_idle() -> bool:
-        bulk_runner.step()
+        bulk.run_step()
         return not BulkOperation.objects.filter(BulkOperation.IS_RUNNING).exists()
 
     eventually(is_idle)

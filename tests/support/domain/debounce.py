@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tasks_app.rules.debounce import Debounce
+from tasks_app.rules.submission_request import Debounce
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

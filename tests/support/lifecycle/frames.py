@@ -4,8 +4,7 @@ import json
 
 from lifecycle_app.limits import GID_MAX
 from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import Frame, FrameType
-from lifecycle_app.node_protocol.messages import Command
+from lifecycle_app.node_protocol.messages import Command, Frame, FrameType
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 
 OPERATION_ID = "0" * 31 + "a"

@@ -6,7 +6,7 @@ import contextlib
 import socket
 import threading
 
-from lifecycle_app.upstream.client import HttpUpstream
+from lifecycle_app.upstream import HttpUpstream
 
 
 def answer_of(head: str, body: bytes = b"", *, length: int | None = None) -> bytes:

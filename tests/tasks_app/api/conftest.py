@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tasks_app.api.authentication import failures
+from tasks_app.api.endpoints import failures
 from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import Tenant, make_tenant, submit
 

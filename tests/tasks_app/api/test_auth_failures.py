@@ -1,4 +1,4 @@
-from tasks_app.api.authentication import ADDRESSES_MAX, AuthFailures
+from tasks_app.api.endpoints import ADDRESSES_MAX, AuthFailures
 
 
 class Clock:

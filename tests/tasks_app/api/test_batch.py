@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connection
 
 from tasks_app.api.views import task_views
-from tasks_app.domain.core.submission import batches, submission
+from tasks_app.domain.core.submission import submission
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import Unavailable
 from tasks_app.models import Credential, CredentialQueue
@@ -177,7 +177,7 @@ def on_item(monkeypatch: pytest.MonkeyPatch, key: str, act) -> None:
             act()
         return real(principal, submissions)
 
-    monkeypatch.setattr(batches, "accept_some", accept_some)
+    monkeypatch.setattr(submission, "accept_some", accept_some)
 
 
 def fail(error: Exception):

@@ -8,7 +8,7 @@ from tasks_app.api.views import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import bulk_actions, bulk_cancellation
-from tasks_app.domain.queries import id_search
+from tasks_app.domain.queries import task_lists
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.workflows import children, trees
 from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
@@ -90,8 +90,8 @@ def test_each_filter_selects_only_its_tasks(caller: Caller, tenant: Tenant):
 def test_the_cursor_covers_every_match_and_no_later_task(tenant: Tenant, monkeypatch, is_scoped: bool):
     caller = Caller.of(tenant, queue_ids=[tenant.queue_id] if is_scoped else None)
     monkeypatch.setattr(bulk_cancellation, "PAGE_TASKS_MAX", 2)
-    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 3)
-    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", 0)
+    monkeypatch.setattr(task_lists, "LIST_SCAN_ROWS", 3)
+    monkeypatch.setattr(task_lists, "LIST_SECONDS_MAX", 0)
     task_ids = f.submit_together(tenant, *[{"priority": int(n % 3 == 0)} for n in range(15)])
     first = cancel(caller, priority=1)
     assert canceled() == {task_ids[0]}

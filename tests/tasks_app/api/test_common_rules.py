@@ -13,10 +13,10 @@ import pytest
 from django.db import OperationalError
 from django.urls import resolve
 
-from tasks_app.api import authentication
+from tasks_app.api import endpoints as authentication
 from tasks_app.api.description.openapi import operation_of
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.responses.errors import STATUS
+from tasks_app.api.responses.envelope import STATUS
 from tasks_app.domain.queries import reads
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import OrbitError

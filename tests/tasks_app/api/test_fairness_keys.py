@@ -6,7 +6,7 @@ from urllib.parse import quote
 import pytest
 
 from tasks_app.domain.plans import firing
-from tasks_app.domain.queries import id_search
+from tasks_app.domain.queries import task_lists
 from tasks_app.models import Plan
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
@@ -112,7 +112,7 @@ def test_a_superseded_task_names_its_successor_and_a_bulk_replay_skips_it(caller
 def test_a_list_has_the_tasks_of_exactly_that_key_in_all_queues_of_the_scope(
     stretch_rows: int, caller: Caller, tenant: Tenant, foreign_caller: Caller, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", stretch_rows)
+    monkeypatch.setattr(task_lists, "LIST_SCAN_ROWS", stretch_rows)
     other_queue = f.make_queue(tenant)
     ended = f.id_of(f.in_state(tenant, TaskState.SUCCEEDED, fairness_key="a"))
     ready = f.submit(tenant, fairness_key="a", resource_key="r")

@@ -10,7 +10,7 @@ from orbit_project.serving.front.long_poll_changes import changed
 from orbit_project.serving.front.long_polls import parse_wait
 from tasks_app import ids
 from tasks_app.api.requests import long_polling
-from tasks_app.api.requests.feed_cursors import feed_cursor
+from tasks_app.api.requests.cursors import feed_cursor
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.queries import event_feed

@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.domain.core.records.references import reference_of
-from tasks_app.rules.debounce import Debounce
+from tasks_app.rules.submission_request import Debounce
 from tests.support.domain.retention import count, prune
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks

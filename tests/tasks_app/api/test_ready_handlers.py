@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from tasks_app.domain.queries import ready_handlers
+from tasks_app.domain.queries import due_work
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.support.domain.table_statistics import analyze_tables, misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
@@ -33,7 +33,7 @@ def test_each_queue_lists_the_handlers_of_its_ready_tasks_once(tenant, caller, f
 @pytest.mark.parametrize("analyzed", [False, True])
 def test_the_list_does_not_read_the_backlog(tenant, analyzed):
     def read():
-        ready_handlers.page(tenant.principal, limit=10, after=None)
+        due_work.page_of_ready_handlers(tenant.principal, limit=10, after=None)
 
     f.submit(tenant, handler="idle", delay_ms=600_000)
     f.submit(tenant)

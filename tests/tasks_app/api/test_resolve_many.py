@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from tasks_app.api.views import unknown_views
+from tasks_app.domain import unknown
 from tasks_app.domain.core.reconciliation import Decision, reconcile
-from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
 from tests.admin.world import World
@@ -78,7 +78,7 @@ def test_a_decision_just_before_the_lock_wins(tenant: Tenant, caller: Caller, mo
         f.reconcile(tenant, task_id, Decision.SUCCEEDED)
         reconcile(*arguments, **options)
 
-    monkeypatch.setattr(bulk_reconciliation, "reconcile", overtaken)
+    monkeypatch.setattr(unknown, "reconcile", overtaken)
     assert skipped(resolve(caller, seen(task_id))) == {task_id: "REVISION_CONFLICT"}
     assert f.state(task_id) == "SUCCEEDED"
 
@@ -114,7 +114,7 @@ def test_a_late_report_just_before_the_lock_is_not_overruled(tenant: Tenant, cal
         f.finish(offer)
         reconcile(*arguments, **options)
 
-    monkeypatch.setattr(bulk_reconciliation, "reconcile", overtaken)
+    monkeypatch.setattr(unknown, "reconcile", overtaken)
     assert skipped(resolve(caller, seen(f.id_of(offer)))) == {f.id_of(offer): "FAILED_PRECONDITION"}
     assert f.state(offer) == "UNKNOWN"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission import submission
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
@@ -68,14 +68,14 @@ def test_an_invalid_field_is_named(tenant, caller, fields, name):
 def test_a_temporary_refusal_holds_back_the_later_items_of_its_debounce_group(tenant, caller, monkeypatch):
     queue_id = tenant.queue(max_unfinished=1)
     blocker = f.submit(tenant, queue_id=queue_id)
-    accept_some = batches.accept_some
+    accept_some = submission.accept_some
 
     def accept_one_and_make_room(principal, submissions):
         outcomes = accept_some(principal, submissions[:1])
         f.cancel(tenant, blocker)
         return outcomes
 
-    monkeypatch.setattr(batches, "accept_some", accept_one_and_make_room)
+    monkeypatch.setattr(submission, "accept_some", accept_one_and_make_room)
     same, other = ({"queue_id": queue_id, "debounce": {"key": key, "wait_ms": 60_000}} for key in "ab")
 
     results = batch(caller, tenant, older=same, newer=same, other=other)

@@ -11,7 +11,7 @@ from django.contrib.staticfiles import finders
 from django.db import OperationalError, connection
 from django.test import Client
 
-from tasks_app.api.responses.errors import STATUS
+from tasks_app.api.responses.envelope import STATUS
 from tasks_app.api.views.docs_views import ERROR_GUIDE
 from tasks_app.runtime import readiness
 from tests.support.database_proxy import DatabaseProxy

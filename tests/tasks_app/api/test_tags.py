@@ -11,7 +11,7 @@ from django.db import connection
 from tasks_app.contract import tag_index
 from tasks_app.domain.cancels.standing_cancels import Criteria
 from tasks_app.domain.core.submission import submission
-from tasks_app.domain.queries import id_search, task_lists
+from tasks_app.domain.queries import task_lists
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.models import StandingCancel, Task, TaskTag
 from tasks_app.states import TaskState
@@ -35,7 +35,7 @@ def ten(prefix):
 
 @pytest.mark.smoke
 def test_a_tag_finds_exactly_its_tasks_newest_first(tenant, caller, foreign_caller, monkeypatch):
-    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 2)
+    monkeypatch.setattr(task_lists, "LIST_SCAN_ROWS", 2)
     first = caller.submitted(tags=["a", "🚀", "a"], handler="first", sensitive=True)
     later = [f.submit(tenant, tags=("a",), queue_id=tenant.queue()) for _ in range(4)]
     caller.submitted(tags=["A", "á", "ab"])

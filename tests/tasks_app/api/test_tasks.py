@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_project.serving.front import long_polls
 from tasks_app.api.requests import long_polling
-from tasks_app.domain.queries import id_search, task_lists
+from tasks_app.domain.queries import task_lists
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import TaskState
@@ -155,9 +155,9 @@ def test_a_selective_filter_never_scans_everything_at_once(
     first = factories.submit(tenant, priority=9)
     factories.backlog(factories.submit(tenant), 100)  # ids of a backlog lie before all others
     last = factories.submit(tenant, priority=9)
-    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 10)
+    monkeypatch.setattr(task_lists, "LIST_SCAN_ROWS", 10)
     assert ids(caller.get("/v1/tasks?priority=9")) == [last, first]
-    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(task_lists, "LIST_SECONDS_MAX", 0.0)
     seen, pages, cursor = [], 0, ""
     while cursor is not None:
         with CaptureQueriesContext(connection) as asked:
@@ -171,8 +171,8 @@ def test_a_selective_filter_never_scans_everything_at_once(
 
 @pytest.mark.each_engine
 def test_a_long_backlog_is_found_without_reading_the_history(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 10)
-    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", math.inf)
+    monkeypatch.setattr(task_lists, "LIST_SCAN_ROWS", 10)
+    monkeypatch.setattr(task_lists, "LIST_SECONDS_MAX", math.inf)
     canceled = factories.in_state(tenant, TaskState.CANCELED)
     factories.history(canceled, 100)
     backlog = factories.submit_many(tenant, 25)

@@ -14,7 +14,7 @@ from django.urls import resolve
 
 from lifecycle_app.states import Decision
 from tasks_app.domain.core.attempts import logs
-from tasks_app.domain.queries import id_search
+from tasks_app.domain.queries import task_lists
 from tasks_app.domain.workflows import trees
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
@@ -327,8 +327,8 @@ def test_a_plan_that_moved_between_queues_links_neither_side(
 def test_cursors_do_not_contain_ids_from_outside_the_scope(
     tenant: Tenant, caller: Caller, outside: str, scoped: Caller, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 1)
-    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", 0)
+    monkeypatch.setattr(task_lists, "LIST_SCAN_ROWS", 1)
+    monkeypatch.setattr(task_lists, "LIST_SECONDS_MAX", 0)
     made: dict[str, list[str]] = {outside: [], tenant.queue_id: []}
     for number, queue in enumerate([tenant.queue_id, outside] * 3):
         made[queue] += [

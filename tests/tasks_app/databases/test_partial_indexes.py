@@ -10,9 +10,8 @@ from django.db import IntegrityError, connection, connections
 from django.db.models.signals import pre_migrate
 
 from orbit_sdk.contrib.django.migrations import _waits
-from tasks_app.contract import online_indexes
-from tasks_app.contract.migration_waits import WaitReporter
-from tasks_app.contract.online_indexes import OnlineIndexes
+from tasks_app.contract import schema_changes
+from tasks_app.contract.schema_changes import OnlineIndexes, WaitReporter
 from tasks_app.domain.queries import task_lists
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.reports import statistics
@@ -46,8 +45,8 @@ def used_tables(tenant):
 
 @pytest.fixture
 def large_tables(used_tables, monkeypatch):
-    monkeypatch.setattr(online_indexes, "SMALL_TABLE_BYTES", 0)
-    monkeypatch.setattr("orbit_sdk.contract.online_indexes.SMALL_TABLE_BYTES", 0)
+    monkeypatch.setattr(schema_changes, "SMALL_TABLE_BYTES", 0)
+    monkeypatch.setattr("orbit_sdk.contract.schema_changes.SMALL_TABLE_BYTES", 0)
 
 
 def run(step):
@@ -150,7 +149,7 @@ def test_dropping_the_constraint_gives_way_to_a_transaction_and_tries_again(used
         other.set_autocommit(False)
         other.cursor().execute(f"SELECT FROM {OF_OUTBOX.ENTRIES}")
         clock = Mock(monotonic=lambda: 0, sleep=Mock(side_effect=lambda _: other.rollback()))
-        monkeypatch.setattr("orbit_sdk.contract.migration_waits.time", clock)
+        monkeypatch.setattr("orbit_sdk.contract.schema_changes.time", clock)
         monkeypatch.setattr(_waits, "LOCK_TIMEOUT_MS", 10)
         monkeypatch.setattr(connections["default"], "execute_wrappers", [])
         app = apps.get_app_config("orbit_outbox")
@@ -176,8 +175,8 @@ def test_small_tables_are_migrated_during_a_report_on_another_table(used_tables,
 
 @pytest.mark.parametrize("is_small", [False, True], ids=["a report", "a writer of a small table"])
 def test_a_build_names_the_transaction_that_it_waits_for(used_tables, monkeypatch, is_small):
-    monkeypatch.setattr(online_indexes, "SMALL_TABLE_BYTES", 2**40 if is_small else 0)
-    monkeypatch.setattr(online_indexes, "LOCK_TIMEOUT_MS", 10)
+    monkeypatch.setattr(schema_changes, "SMALL_TABLE_BYTES", 2**40 if is_small else 0)
+    monkeypatch.setattr(schema_changes, "LOCK_TIMEOUT_MS", 10)
     tasks, lines = OnlineIndexes(connection, "orbit_task"), []
     with connect(engine.postgres_admin_url(connection.settings_dict["NAME"])) as other:
         other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")

@@ -16,7 +16,7 @@ from tasks_app.domain.core.claims import claims
 from tasks_app.domain.queries import event_feed, task_lists, wait_reasons
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.webhooks import deliveries
-from tasks_app.domain.workflows import descendants, steps
+from tasks_app.domain.workflows import children, steps
 from tasks_app.domain.workflows.trees import Scope
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
 from tasks_app.states import TaskState
@@ -155,7 +155,7 @@ def run_family(tenant):
     task_ids = f.submit_many(tenant, BATCH, **f.child_of(parent))
     f.wait(parent, children=True)
     wait_reasons.explain(f.id_of(parent))
-    descendants.count_unfinished(f.id_of(parent))
+    children.count_unfinished(f.id_of(parent))
     page, _ = task_lists.page(tenant.principal, TaskFilter(parent_task_id=f.id_of(parent)), limit=BATCH, before=None)
     assert len(page) == BATCH
     f.cancel(tenant, parent, scope=Scope.CHILDREN)

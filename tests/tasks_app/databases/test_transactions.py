@@ -523,7 +523,7 @@ def test_a_commit_that_a_server_without_its_cluster_refused_is_looked_up(
 @SERVER
 def test_a_connection_that_idled_too_long_serves_the_next_transaction(tenant: Tenant, outside: Any, monkeypatch):
     """The server closes idle connections."""
-    monkeypatch.setattr("tasks_app.databases.pinging_wrapper.IDLE_SECONDS_BEFORE_PING", 0.0)
+    monkeypatch.setattr("tasks_app.databases.pooled_wrapper.IDLE_SECONDS_BEFORE_PING", 0.0)
     (number,) = run_transaction(lambda tx: tx.row(SESSION_ID))
     outside.cursor().execute(KILL, [number])
     run_transaction(Body(tenant))
@@ -535,7 +535,7 @@ def test_djangos_per_request_checks_need_no_database(
     tenant: Tenant, proxy: DatabaseProxy, monkeypatch: pytest.MonkeyPatch
 ):
     """Where it failed, every answer during an outage was 500, that of an unknown path too."""
-    monkeypatch.setattr("tasks_app.databases.pinging_wrapper.IDLE_SECONDS_BEFORE_PING", 0.0)
+    monkeypatch.setattr("tasks_app.databases.pooled_wrapper.IDLE_SECONDS_BEFORE_PING", 0.0)
     run_transaction(lambda tx: add_key(tx, tenant, "a"))
     proxy.refuse()
     proxy.cut()

@@ -13,7 +13,7 @@ import pytest
 from django.db import connections
 
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.alerts import channels, destinations, problems
+from tasks_app.domain.alerts import channels, problems, sending
 from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.core.ledger.transitions import Ledger
@@ -225,7 +225,7 @@ def test_each_stall_of_a_queue_is_reported_once_unless_it_is_paused(tenant: Tena
 
 def test_a_stall_names_its_reason_and_handler_and_a_new_reason_is_reported_at_once(tenant: Tenant, monkeypatch):
     sent, workers = [], []
-    monkeypatch.setattr(destinations, "configured", lambda: {"chat": sent.append})
+    monkeypatch.setattr(sending, "configured_destinations", lambda: {"chat": sent.append})
     monkeypatch.setattr(wait_reasons, "_workers_of", lambda *namespace_ids: workers)
 
     def alerts() -> list[list[str]]:

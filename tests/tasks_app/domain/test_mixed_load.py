@@ -13,7 +13,7 @@ from django.db import connection
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.submission import registry
-from tasks_app.domain.core.sweeps import key_rechecks, sweeps
+from tasks_app.domain.core.sweeps import rechecks, sweeps
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
 from tasks_app.rules.endings import Report
@@ -67,7 +67,7 @@ def test_submitters_workers_and_sweepers_at_once_do_every_task(database: None, p
     def sweep(_: random.Random) -> None:
         while not is_done():
             sweeps.sweep_due()
-            key_rechecks.recheck_resource_keys()
+            rechecks.recheck_resource_keys()
 
     parties = [submit] * SUBMITTERS + [work] * WORKERS + [sweep] * 2
     outcomes = together([partial(party, random.Random(seed)) for seed, party in enumerate(parties)])

@@ -22,7 +22,7 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.records import references
 from tasks_app.domain.core.records.origins import new_origin
 from tasks_app.domain.core.submission import outbox_requests, submission
-from tasks_app.domain.inquiries import answering, asking, undeclared
+from tasks_app.domain.inquiries import answering, asking
 from tasks_app.domain.plans import firing
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.recovery import lost_tasks, recovery
@@ -247,7 +247,7 @@ def test_a_task_that_ends_before_its_rerun_succeeds_if_it_had_committed(tenant, 
     recover("--again")
     assert f.state(task) is S.UNKNOWN and not incidents_needing_person(tenant.namespace_id)
     if finding is None:
-        undeclared.close_some(run_transaction(asking.due_subjects))
+        asking.close_undeclared(run_transaction(asking.due_subjects))
     else:
         answer_as_atomic(tenant, task, finding)
     assert f.state(task) is (S.SUCCEEDED if finding is Finding.DONE else ending)
@@ -391,7 +391,7 @@ def test_lost_tasks_keep_their_ids_and_times_beyond_a_quota(tenant, outbox):
     burst = [entry(key, retry=RETRY, debounce={"key": "k", "wait_ms": 600_000}) for key in ("older", "newer")]
     recover(outbox(unsafe, safe, later, expired, pruned, *burst))
     f.sweep()
-    undeclared.close_some(run_transaction(asking.due_subjects))
+    asking.close_undeclared(run_transaction(asking.due_subjects))
     assert is_in_doubt(unsafe.task_id)
     states = [f.state(one.task_id) for one in (safe, later, expired, *burst)]
     assert states == [S.READY, S.SCHEDULED, S.EXPIRED, S.CANCELED, S.SCHEDULED]

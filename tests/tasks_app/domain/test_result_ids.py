@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from tasks_app.contract.generated_keys import new_direct_key, new_outbox_key
+from tasks_app.contract.idempotency_keys import new_direct_key, new_outbox_key
 from tasks_app.domain.controls.replays import replay
 from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.upkeep.erasure import erase_due
-from tasks_app.domain.webhooks.result_ids import result_id_of
+from tasks_app.domain.webhooks.deliveries import result_id_of
 from tasks_app.models import Task
 from tasks_app.rules.endings import Report
 from tests.support.domain.webhooks import end

@@ -9,8 +9,8 @@ import pytest
 from django.core.management.base import CommandError
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.management import credential_files
-from tasks_app.management.credential_files import write_credential_file
+from tasks_app.management import secret_files
+from tasks_app.management.secret_files import write_credential_file
 
 
 @contextmanager
@@ -26,8 +26,8 @@ def no_room() -> Iterator[None]:
 
 def test_a_secret_that_cannot_be_written_is_taken_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     revoked: list[str] = []
-    monkeypatch.setattr(credential_files, "run_transaction", lambda run: run(None))
-    monkeypatch.setattr(credential_files, "revoke_credential", lambda tx, identity, actor: revoked.append(identity))
+    monkeypatch.setattr(secret_files, "run_transaction", lambda run: run(None))
+    monkeypatch.setattr(secret_files, "revoke_credential", lambda tx, identity, actor: revoked.append(identity))
     with no_room(), pytest.raises(CommandError, match="cannot be written: .*; the credential was revoked"):
         write_credential_file(tmp_path / "c", lambda: {"credential_id": "one"}, actor=SYSTEM)
     assert revoked == ["one"]

@@ -13,11 +13,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from lifecycle_app.upstream.client import HttpUpstream, Prepared, SubmitResult
+from lifecycle_app.upstream import HttpUpstream, Prepared, SubmitResult
+from tasks_app import outbound
 from tasks_app.errors import UpstreamFailed
 from tasks_app.limits import NAME_LOOKUPS_MAX
-from tasks_app.outbound import name_lookup
-from tasks_app.outbound.http_call import CallFault, CallResult, call_once
+from tasks_app.outbound import CallFault, CallResult, call_once
 from tests.support.lifecycle.raw_upstream import Answering, answer_of
 from tests.support.programs import program_source
 from tests.support.waiting import eventually
@@ -134,4 +134,4 @@ def test_a_name_without_an_address_was_sent_nothing(name: str):
 
 def test_the_time_before_a_lookup_counts(slow: Resolver):
     with pytest.raises(TimeoutError):
-        name_lookup.addresses_of(NAME, 80, deadline=time.monotonic() - 1)
+        outbound.addresses_of(NAME, 80, deadline=time.monotonic() - 1)

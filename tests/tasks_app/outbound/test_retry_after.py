@@ -9,7 +9,7 @@ from ipaddress import ip_network
 import pytest
 
 from tasks_app.contract.version import VERSION
-from tasks_app.outbound.http_call import call_once
+from tasks_app.outbound import call_once
 from tests.support.domain.webhooks import deliver_due, end, make, time_passes
 from tests.support.receiver import Receiver
 from tests.tasks_app.factories import Tenant

@@ -14,10 +14,10 @@ from typer import Exit
 
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.client.discovered import DiscoveredCredentials
-from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.client.transport import proxy_for
 from orbit_sdk.contract.version import VERSION
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
-from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
+from orbit_sdk.encoding.wire import explain_path, explain_response
 from orbit_sdk.errors import ConfigError, OrbitError, PermissionDenied, Unauthenticated
 
 SKEW_SECONDS_MAX = 5.0

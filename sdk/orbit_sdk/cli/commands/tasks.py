@@ -7,8 +7,7 @@ from typing import Annotated, Any, Final, NoReturn
 from typer import Argument, Exit, Option, Typer
 
 from orbit_sdk.cli import task_history
-from orbit_sdk.cli.commands.cancel_all import cancel_all, report_refused
-from orbit_sdk.cli.commands.run_all_now import run_all_now
+from orbit_sdk.cli.commands.bulk import cancel_all, report_refused, run_all_now
 from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import (
@@ -24,13 +23,11 @@ from orbit_sdk.cli.options import (
     normalized_id,
     one_tag,
 )
-from orbit_sdk.cli.session import ExitCode, session
-from orbit_sdk.cli.tables import cell_text
+from orbit_sdk.cli.session import ExitCode, cell_text, session
 from orbit_sdk.contract.celery_calls import shown_payload
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.errors import IdempotencyConflict
-from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
-from orbit_sdk.models.waits import describe_wait
+from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting, describe_wait
 from orbit_sdk.states import Decision, TaskState
 from orbit_sdk.tasks.controls import already_signaled, signal_key
 

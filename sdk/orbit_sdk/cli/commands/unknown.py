@@ -13,7 +13,7 @@ from typer import Argument, BadParameter, Exit, Option, confirm
 
 from orbit_sdk.cli.options import Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.cli.session import ExitCode, session
-from orbit_sdk.client.reconciliations import DECISIONS
+from orbit_sdk.client.bulk import DECISIONS
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.errors import InvalidArgument, InvalidRequest, OrbitError, PermissionDenied
 from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask

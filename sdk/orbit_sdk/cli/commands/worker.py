@@ -8,6 +8,7 @@ The command can start copies of itself with the same arguments, so `worker` firs
 - Otherwise, the process runs the worker alone.
 """
 
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -20,10 +21,12 @@ from typer import Argument, BadParameter, Exit, Option
 
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
-from orbit_sdk.cli.worker_logging import set_up_logging
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.safe_text import escape_text
 lazy from orbit_sdk.app import App
 lazy from orbit_sdk.app.follow_ups import AppFollowUps
+lazy from orbit_sdk.worker.reporting import events
+lazy from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 lazy from orbit_sdk.worker.reporting.events import EventLog
 lazy from orbit_sdk.worker.reporting.json_output import use_json_output
 lazy from orbit_sdk.worker.running.background import in_background
@@ -163,3 +166,38 @@ def _burst_of(task_worker: Worker, app: App | None, health: Health) -> Iterator[
             # The background job that submits follow-up tasks may lag behind.
             chores.append(AppFollowUps(app, app.client).catch_up)
         yield Burst(client, task_worker, health, chores=chores)
+
+
+def set_up_logging(*, as_json: bool) -> None:
+    _set_up_process(as_json=as_json)
+    repeat_in_children(_set_up_process, as_json=as_json)
+
+
+def _set_up_process(*, as_json: bool) -> None:
+    root = logging.getLogger()
+    if not root.handlers:
+        handler = logging.StreamHandler()
+        if not as_json:
+            handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        if events.configured_level() == logging.NOTSET:
+            handler.addFilter(_is_notable)
+        # WARNING is the root logger's default, so only another level counts as the program's choice.
+        logging.basicConfig(level=logging.INFO if root.level == logging.WARNING else root.level, handlers=[handler])
+        logging.getLogger("httpx2").setLevel(logging.WARNING)  # It logs each request.
+    if as_json:
+        use_json_output()
+
+
+def _is_notable(record: logging.LogRecord) -> bool:
+    """Drop the worker's event records below WARNING, such as the one for each connection.
+
+    This is a filter, because a level on the worker's logger would also hide the status lines that the worker prints.
+    """
+    return record.name != events.logger.name or record.levelno >= logging.WARNING
+
+
+class _EscapingFormatter(logging.Formatter):
+    """Escapes log messages and tracebacks, which often quote a task's payload."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_text(super().format(record))

@@ -5,8 +5,7 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from orbit_sdk.cli.options import Cursor, Limit, Queue, normalized_id
-from orbit_sdk.cli.session import session
-from orbit_sdk.cli.tables import cell_text
+from orbit_sdk.cli.session import cell_text, session
 from orbit_sdk.models.workers import ConnectedWorker
 
 HANDLERS_SHOWN = 3

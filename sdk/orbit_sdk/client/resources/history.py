@@ -11,10 +11,9 @@ from collections.abc import Iterator, Sequence
 from orbit_sdk.client import answers
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking_base import BlockingBase
-from orbit_sdk.client.feed_starts import NOW
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.resources.tasks import task_path
-from orbit_sdk.client.subscriptions import Pushed, Subscription
+from orbit_sdk.client.subscriptions import NOW, Pushed, Subscription
 from orbit_sdk.encoding.wire import get
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.children import ChildCounts

@@ -17,11 +17,9 @@ from typing import Any
 from orbit_sdk.client.answers import OK_OR_CREATED, accepted, one, page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking_base import BlockingBase
-from orbit_sdk.client.cancellations import cancel_all_pages
+from orbit_sdk.client.bulk import cancel_all_pages, reconcile_in_batches, run_all_pages
 from orbit_sdk.client.queue_lookup import after_lookup, fetch_queue_names, looks_up_queues
-from orbit_sdk.client.reconciliations import reconcile_in_batches
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_ended, until_known
-from orbit_sdk.client.run_now import run_all_pages
 from orbit_sdk.contract import limits
 from orbit_sdk.credentials import UnknownQueue
 from orbit_sdk.encoding.wire import Answer, Call, check_id, long_poll, post, query_of, without_none

@@ -14,10 +14,9 @@ from datetime import datetime
 from typing import NamedTuple
 
 from . import old_rows, statements, too_old, tree_cancels
-from .characters import with_storable_text
 from .orbit import Orbit
 from .rows import BODY_BYTES_MAX, CANCEL_REFUSED, ROW_BYTES, Answer, Row, Status
-from .statements import COMMAND_TABLE, id_list
+from .statements import COMMAND_TABLE, id_list, with_storable_text
 from .table import IS_DELIVERABLE, Entry, OutboxTable
 
 CANCELS_MAX = 200  # the most commands in one request

@@ -9,7 +9,7 @@ import json
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from ..sensitive import seconds_to_next_check
+from ..limits import seconds_to_next_check
 from . import old_rows
 from .orbit import Orbit
 from .rows import CANCEL_REFUSED

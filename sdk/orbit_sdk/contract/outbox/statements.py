@@ -1,11 +1,10 @@
 """Changes and deletes the rows of an outbox by their IDs. A `database` is Django's connection."""
 
 import json
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
-
-from .characters import with_storable_text
 
 ENTRY_TABLE = "orbit_outbox_outboxentry"
 COMMAND_TABLE = "orbit_outbox_outboxcommand"
@@ -13,6 +12,10 @@ TAG_TABLE = "orbit_outbox_outboxtag"
 PLACE_TABLE = "orbit_outbox_outboxplace"
 
 Changes = dict[str, Any]  # the new values of one entry, by column
+
+_MYSQL_CODES = (1267, 1270, 1300, 1366, 3854, 3988)  # mixed collations, invalid strings and failed conversions
+_UNTRANSLATABLE = "22P05"  # on PostgreSQL
+_NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
@@ -146,3 +149,24 @@ def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
 
 def id_list(ids: Iterable[int]) -> str:
     return ", ".join(f"{entry_id:d}" for entry_id in ids)
+
+
+def with_storable_text[ResultT](execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
+    try:
+        return execute(statement, *values)
+    except Exception as error:
+        if not is_character_error(error):
+            raise
+    return execute(statement, *(escaped(value) if isinstance(value, str) else value for value in values))
+
+
+def is_character_error(error: Exception) -> bool:
+    if isinstance(error, UnicodeEncodeError):
+        return True
+    state = getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None)
+    return state == _UNTRANSLATABLE or (bool(error.args) and error.args[0] in _MYSQL_CODES)
+
+
+def escaped(text: str) -> str:
+    """Return the text in ASCII, with JSON's escapes. A JSON document keeps its value."""
+    return _NOT_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)

@@ -27,12 +27,12 @@ class OrbitCeleryConfig(AppConfig):
     def ready(self) -> None:
         if not apps.is_installed("orbit_sdk.contrib.django"):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
-        from orbit_sdk.contrib.celery import checks, database_checks, internals, transactions
+        from orbit_sdk.contrib.celery import checks, internals, transactions
 
         internals.check_project()
         transactions.install()
         register(checks.check_celery)
-        register(database_checks.check_database, Tags.database)
+        register(checks.check_database, Tags.database)
         register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> TaskLibrary | None:

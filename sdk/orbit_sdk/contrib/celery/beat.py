@@ -15,7 +15,7 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, InternalError, OperationalError, connections
 
 from orbit_sdk.contrib.celery import internals
-from orbit_sdk.contrib.celery.reconnection import needs_migration, reconnecting
+from orbit_sdk.contrib.celery.connections import needs_migration, reconnecting
 from orbit_sdk.contrib.django.outbox import entries
 
 _log = logging.getLogger("orbit_sdk.celery")

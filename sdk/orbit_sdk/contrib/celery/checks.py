@@ -1,4 +1,7 @@
-"""System checks for Celery's configuration. They run no query and open no connection."""
+"""System checks for Celery's configuration, and for the settings of MySQL and MariaDB.
+
+The checks of the configuration run no query and open no connection.
+"""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -12,12 +15,12 @@ from django.apps import apps
 from django.core.checks import WARNING, CheckMessage, Error, Warning
 from django.db import connections, router
 
+from orbit_sdk.contrib.celery import isolation
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
-from orbit_sdk.contrib.celery.ignored_settings import check_ignored
+from orbit_sdk.contrib.celery.ignored_settings import check_ignored, check_packages
 from orbit_sdk.contrib.celery.installation import BACKEND_ADVICE, CONTROL
 from orbit_sdk.contrib.celery.internals import all_apps, library_problems
 from orbit_sdk.contrib.celery.options import NAMES, options_of
-from orbit_sdk.contrib.celery.package_checks import check_packages
 from orbit_sdk.contrib.celery.priorities import check_order
 from orbit_sdk.contrib.celery.project import (
     CHOICE_ADVICE,
@@ -32,6 +35,7 @@ from orbit_sdk.contrib.celery.tenants import tenant_headers
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
 from orbit_sdk.contrib.celery.worker import bootsteps
 from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
+from orbit_sdk.contrib.django.checks.project import check_engine
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.names import checked_name
@@ -216,3 +220,15 @@ def _unsupported(code: str, feature: str, hint: str) -> CheckMessage:
 
 def _error(code: str, problem: str, hint: str | None = None) -> CheckMessage:
     return Error(problem, hint=hint, id=f"orbit_celery.{code}")
+
+
+def check_database(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
+    alias = entries.database()
+    if alias not in (databases or ()):
+        return
+    for model in apps.get_models():
+        if model._meta.app_label in ("orbit_celery", "django_celery_results"):
+            yield from check_engine(alias, model._meta.db_table, "Celery's chains and chords can stay unfinished.")
+    if isolation.is_forbidden(connections[alias]):
+        problem = "With binlog_format=STATEMENT, Orbit cannot use READ COMMITTED. Celery's chords can stay unfinished."
+        yield Warning(problem, hint="Set binlog_format to MIXED or ROW.", id="orbit_sdk.W011")

@@ -12,9 +12,9 @@ from kombu import Connection
 from kombu.matcher import match
 
 from orbit_sdk.contrib.celery.broker import SCHEME
+from orbit_sdk.contrib.celery.connections import outside_event_loop
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.project import require_django
-from orbit_sdk.contrib.celery.threads import outside_event_loop
 
 Replies = list[dict[str, Any]]
 
@@ -58,7 +58,7 @@ class OrbitControl(Control):
         if command in _REVOKING and (destination or pattern):
             raise unsupported(f"{command}() with a destination or a pattern", "Omit it to reach every worker")
         require_django()
-        from orbit_sdk.contrib.celery.reconnection import reconnecting  # It needs Django's apps.
+        from orbit_sdk.contrib.celery.connections import reconnecting  # It needs Django's apps.
 
         execute = partial(_execute, self.app, command, arguments)
         answers = outside_event_loop(partial(reconnecting, execute))

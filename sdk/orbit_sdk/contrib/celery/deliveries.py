@@ -14,7 +14,7 @@ from typing import Any
 
 from django.db.models import QuerySet
 
-from orbit_sdk.contrib.celery import bulk, stages, statements
+from orbit_sdk.contrib.celery import stages, statements
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
@@ -22,7 +22,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.stages import Stage, Step, stage_of
 from orbit_sdk.contrib.django.atomic.databases import has_table
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.states import TaskState
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Fail
@@ -112,7 +112,7 @@ def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
     for delivery in locked:
         _check(Step.LINK, delivery, {"task_id": task_ids[delivery.reference]})
         _check(Step.END, delivery, revoked)
-    bulk.update(locked, **revoked, task_id=task_ids)
+    statements.update_many(locked, **revoked, task_id=task_ids)
 
 
 def abandon(delivery: Delivery) -> bool:
@@ -140,7 +140,7 @@ def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, obj
     allowed = [delivery for delivery in locked if stages.allows(step, delivery)]
     for delivery in allowed:
         _check(step, delivery, fields)
-    return bulk.update(allowed, **fields)
+    return statements.update_many(allowed, **fields)
 
 
 def _check(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> None:

@@ -28,7 +28,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.sharing.heartbeat_files import HeartbeatFile
 from orbit_sdk.encoding.jsoncodec import decode
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.worker.outcomes import Fail
 
 _log = logging.getLogger("orbit_sdk.celery")

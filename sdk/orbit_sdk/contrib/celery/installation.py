@@ -13,7 +13,7 @@ from celery.utils.imports import instantiate
 from celery.worker import WorkController
 from kombu.transport import TRANSPORT_ALIASES
 
-from orbit_sdk.contrib.celery import internals, published, workflow_ids
+from orbit_sdk.contrib.celery import internals, messages, workflow_ids
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.logfile import LogFile
@@ -33,7 +33,7 @@ def install() -> None:
     internals.replace_default_control(CONTROL)
     internals.remember_declared("orbit")
     internals.choose_worker_class(_worker_for)
-    published.watch()
+    messages.watch_published()
     # A workflow's transaction must surround the last batch, so its wrapper is added second.
     group.apply_async = _in_batches(group.apply_async)
     workflow_ids.install()

@@ -15,11 +15,13 @@ callbacks, the chain and the chord.
 import base64
 import enum
 import json
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
 from typing import Any, Self
 
 import kombu
+from celery import signals
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json as kombu_json
@@ -37,6 +39,8 @@ JSON = "application/json"
 _ENVELOPE_LEVELS = 5  # the most levels of JSON nesting that a request or a frame adds around a payload or a result
 # Headers that mean the same when they are missing as when they are None.
 _OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
+
+_published: ContextVar[tuple[str, Any] | None] = ContextVar("orbit_celery_published", default=None)
 
 
 class Secrecy(enum.StrEnum):
@@ -163,3 +167,28 @@ def fits_orbit(value: object, bytes_max: int = PAYLOAD_BYTES_MAX) -> bool:
 def as_text(value: object) -> str:
     """Return the JSON text that Celery would write for a value from Orbit, which reads some numbers as Decimal."""
     return json.dumps(value, default=float)
+
+
+def watch_published() -> None:
+    signals.before_task_publish.connect(_remember)
+    signals.after_task_publish.connect(_forget)
+
+
+def published_body(celery_id: str) -> Any:
+    """Return the body of the message with this ID that is being published.
+
+    Return None if the message bypassed `before_task_publish`, or if a receiver has published another one meanwhile.
+    """
+    published = _published.get()
+    if published is None:
+        return None
+    published_id, body = published
+    return body if published_id == celery_id else None
+
+
+def _remember(body: object = None, headers: dict[str, Any] | None = None, **kwargs: object) -> None:
+    _published.set((str((headers or {}).get("id")), body))
+
+
+def _forget(**kwargs: object) -> None:
+    _published.set(None)

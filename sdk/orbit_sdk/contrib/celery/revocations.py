@@ -21,14 +21,14 @@ from kombu.utils import json as kombu_json
 
 from orbit_sdk.contract.outbox import tree_cancels
 from orbit_sdk.contract.outbox.commands import CANCELS_MAX
-from orbit_sdk.contrib.celery import bulk, deliveries, inspection, stages, tenants
+from orbit_sdk.contrib.celery import deliveries, inspection, stages, statements, tenants
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 
 _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
@@ -61,7 +61,7 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
     _cancel(unfinished, "revoked")
     # A call that has joined a unique task keeps its message. Its cancel may leave the task running, without an ending.
     may_have_joined = with_these_ids.filter(state=State.WAITING, message__isnull=False).values_list("pk", flat=True)
-    bulk.change(list(may_have_joined), partial(bulk.update, is_urgent=True, check_at=0.0))
+    statements.change_many(list(may_have_joined), partial(statements.update_many, is_urgent=True, check_at=0.0))
     # Each remaining ID has either ended already, or has not been sent yet.
     other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
     if other_digests:
@@ -150,7 +150,7 @@ def purge(queue: str) -> int:
 
     references = list(waiting.values_list("pk", flat=True))
     parts = (references[start : start + CANCELS_MAX] for start in range(0, len(references), CANCELS_MAX))
-    return sum(len(bulk.change(part, purge_locked, only_waiting=True)) for part in parts)
+    return sum(len(statements.change_many(part, purge_locked, only_waiting=True)) for part in parts)
 
 
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
@@ -174,7 +174,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         # delivery is checked at once, or for many entries later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
-        bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
+        statements.change_many(unsent, partial(statements.update_many, is_urgent=True, check_at=check_at))
         # This also keeps the unsent entries from being sent.
         entry_or_none = {target: entry_by_target.get(target) for target in part}
         cancels.store(entry_or_none, payload, destination_of(orbit_backend().alias))

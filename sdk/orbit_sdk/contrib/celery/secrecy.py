@@ -14,7 +14,7 @@ from celery.utils.saferepr import saferepr
 from kombu.exceptions import DecodeError
 
 from orbit_sdk.contract.celery_calls import REPRS, is_hiding, signatures_in
-from orbit_sdk.contrib.celery import published
+from orbit_sdk.contrib.celery import messages
 from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
 from orbit_sdk.contrib.celery.options import is_sensitive
 from orbit_sdk.contrib.celery.project import find_task
@@ -74,7 +74,7 @@ def passing_on(request: dict[str, Any]) -> Iterator[None]:
 
 def _body_of(message: Message) -> list[Any]:
     try:
-        body = published.body_of(message.id) or message.as_kombu([message.content_type]).payload
+        body = messages.published_body(message.id) or message.as_kombu([message.content_type]).payload
     except DecodeError:  # The worker reports an undecodable message.
         return []
     return list(body) if isinstance(body, list | tuple) else []

@@ -14,21 +14,20 @@ from celery import Celery
 from django.db import Error as DatabaseError
 from django.db import connections, transaction
 
-from orbit_sdk.contract.generated_keys import is_workflow_key, new_outbox_key
+from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.contrib.celery import beat, origins, statements, tenants, workflow_ids
+from orbit_sdk.contrib.celery.connections import outside_event_loop, reconnecting
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.priorities import orbit_level
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
-from orbit_sdk.contrib.celery.reconnection import reconnecting
 from orbit_sdk.contrib.celery.secrecy import classified, masking_errors_of
-from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
 from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.parameters import parameters_of

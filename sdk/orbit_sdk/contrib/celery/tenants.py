@@ -21,7 +21,7 @@ from orbit_sdk.contrib.celery.messages import TENANT, Message
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.defining import tenant_activation, tenants
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 

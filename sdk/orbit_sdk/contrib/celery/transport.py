@@ -12,11 +12,11 @@ from kombu.transport import virtual
 
 from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.celery.broker import SCHEME
+from orbit_sdk.contrib.celery.connections import outside_event_loop
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.internals import ChannelHooks
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.project import celery_app, require_django
-from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.errors import ConfigError
 
 EXCHANGE_TYPES = ("direct", "topic")
@@ -27,10 +27,10 @@ class QueueLengths:
 
     def llen(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import deliveries, reconnection
+        from orbit_sdk.contrib.celery import connections, deliveries
 
         count = partial(deliveries.queue_length, queue)
-        return outside_event_loop(partial(reconnection.reconnecting, count))
+        return outside_event_loop(partial(connections.reconnecting, count))
 
     def __getattr__(self, name: str) -> NoReturn:
         advice = "Only llen() is answered. Connect to Redis yourself for anything else"
@@ -88,10 +88,10 @@ class Channel(ChannelHooks, virtual.Channel):
 
     def discard_messages(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import reconnection, revocations
+        from orbit_sdk.contrib.celery import connections, revocations
 
         purge = partial(revocations.purge, queue)
-        return outside_event_loop(partial(reconnection.reconnecting, purge))
+        return outside_event_loop(partial(connections.reconnecting, purge))
 
     def queue_delete(self, queue: str, *args: object, **options: object) -> NoReturn:
         raise unsupported(

@@ -13,7 +13,7 @@ from celery.canvas import Signature
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
 from orbit_sdk.contrib.celery.messages import Message
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 

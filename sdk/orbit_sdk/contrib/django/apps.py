@@ -5,7 +5,7 @@ from typing import Any
 from django.apps import AppConfig, apps
 from django.db.models import Model
 
-from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
+from orbit_sdk.contrib.django.server.options import hide_secret_settings
 from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.internals.django import admin_sites, check_django

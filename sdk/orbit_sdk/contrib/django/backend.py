@@ -67,7 +67,7 @@ from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.batches import Calls
+from orbit_sdk.tasks.calls import Calls
 from orbit_sdk.tasks.controls import check_reason, warn_of_refused
 from orbit_sdk.tasks.options import HORIZON
 from orbit_sdk.tasks.schedule_option import Schedule
@@ -243,9 +243,9 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             overridden = submissions.definition_of(task, options).overridden
             change = schedule_change(task.module_path, options, name, plan, overridden)
         if self.uses_outbox:
-            from orbit_sdk.contrib.django.outbox import schedule_changes
+            from orbit_sdk.contrib.django.outbox import calls
 
-            schedule_changes.store(name, change, backend=self.alias)
+            calls.store_schedule_change(name, change, backend=self.alias)
         else:
             change.send(self.client)
 

@@ -10,17 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import signals, submissions, tenant_activation, tenants
-from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.defining.payloads import Call, encoded
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models.tasks import Accepted
-from orbit_sdk.tasks.batches import Calls, for_each_call
-from orbit_sdk.tasks.calls import Outgoing, Scope, submit_call, submit_calls
+from orbit_sdk.tasks.calls import Calls, Outgoing, Scope, for_each_call, submit_call, submit_calls
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_submission
@@ -117,7 +115,7 @@ class _Calls:
         return submissions.definition_of(self._task, self._options)
 
     def _note_written(self, written: Written) -> None:
-        from orbit_sdk.contrib.django.outbox.tags import tags_in
+        from orbit_sdk.contrib.django.outbox.indexes import tags_in
 
         for result, earlier in zip(self.results, written.earlier, strict=True):
             update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)

@@ -211,7 +211,7 @@ class OutboxCommand(models.Model):
 
 
 class FeedPosition(models.Model):
-    """The time from which a task's refused and canceled entries cause `on_failure` (`worker/failed_entries.py`)."""
+    """The time from which a task's refused and canceled entries cause `on_failure` (`worker/failures.py`)."""
 
     cursor: Text = models.TextField()
 

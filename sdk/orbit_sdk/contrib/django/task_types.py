@@ -15,7 +15,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
-from orbit_sdk.tasks.batches import Calls
+from orbit_sdk.tasks.calls import Calls
 from orbit_sdk.worker.handling.context import Context
 
 P = ParamSpec("P")  # the parameters of a task's function, without the context

@@ -1,6 +1,9 @@
 """Resets Django's database connections around each task, as Django does around each web request.
 
 In a program without Django, these functions do nothing.
+
+On SQLite, a transaction that has read cannot wait for the write lock, so a worker takes that lock when the transaction
+begins.
 """
 
 import asyncio
@@ -13,14 +16,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
+from importlib import import_module
 from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
 
 from orbit_sdk.internals.asgiref import use_executor
 from orbit_sdk.internals.django import open_blocks, take_pools
 from orbit_sdk.internals.python import members_of
-from orbit_sdk.worker.databases.guard import guard_new_connections, guard_of
-from orbit_sdk.worker.databases.sqlite import serialize_transactions
+from orbit_sdk.worker.databases.guard import TASK_WAIT_SECONDS, guard_new_connections, guard_of
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 
@@ -270,3 +273,22 @@ def _reset(connection: Any, keeps_own: bool) -> bool:
         connection.close()
     logger.warning(_LEFT_OPEN, connection.alias)
     return False
+
+
+@cache
+def serialize_transactions(connections: Any) -> None:
+    import_module("django.db.backends.signals").connection_created.connect(_wait_for_writers)
+    for connection in connections.all(initialized_only=True):
+        _wait_for_writers(connection)
+
+
+def _wait_for_writers(connection: Any, **signal_arguments: Any) -> None:
+    # The project's own `OPTIONS` take precedence.
+    if connection.vendor != "sqlite" or connection.connection is None:
+        return
+    options = connection.settings_dict["OPTIONS"]
+    if options.get("transaction_mode") is None:
+        connection.transaction_mode = "IMMEDIATE"
+    has_own_timeout = "timeout" in options or "busy_timeout" in options.get("init_command", "").lower()
+    if not has_own_timeout:  # The default of five seconds is too short for a turn after every other slot.
+        connection.connection.execute(f"PRAGMA busy_timeout = {TASK_WAIT_SECONDS * 1000:.0f}")

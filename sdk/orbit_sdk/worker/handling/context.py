@@ -18,11 +18,10 @@ from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.contract.limits import PROGRESS_MESSAGE_LENGTH_MAX
-from orbit_sdk.encoding.instants import seconds_of
-from orbit_sdk.encoding.references import result_id_field
+from orbit_sdk.encoding.names import result_id_field
+from orbit_sdk.encoding.text_forms import seconds_of
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
-from orbit_sdk.models.retry_option import checked_retry
-from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
 from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.child_calls import gather_children, publish_child
 from orbit_sdk.worker.handling.coroutine_steps import CoroutineSteps
@@ -35,7 +34,6 @@ from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
-from orbit_sdk.worker.workflows.signal_waits import checked_signals
 from orbit_sdk.worker.workflows.step_options import (
     StepFunction,
     StepOptions,
@@ -48,7 +46,7 @@ from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_types import After, Reconcile, Refused, step_method
 from orbit_sdk.worker.workflows.step_values import StepValues
 from orbit_sdk.worker.workflows.steps import Steps
-from orbit_sdk.worker.workflows.waits import NO_DEFAULT
+from orbit_sdk.worker.workflows.waits import NO_DEFAULT, checked_signals
 from orbit_sdk.worker.workflows.work import Work, aperform, perform
 
 T = TypeVar("T")

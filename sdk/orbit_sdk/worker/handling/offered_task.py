@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any
 
-from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 

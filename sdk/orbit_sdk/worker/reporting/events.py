@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
-from orbit_sdk.encoding.terminal_text import escape_line
+from orbit_sdk.encoding.safe_text import escape_line
 from orbit_sdk.worker.reporting.json_output import is_console
 from orbit_sdk.worker.reporting.observers import errors_printed
 

@@ -3,11 +3,14 @@
 import asyncio
 import contextvars
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
 
 from orbit_sdk.client import slot_waits
+from orbit_sdk.contract.version import VERSION
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
@@ -15,9 +18,9 @@ from orbit_sdk.worker.handling.enqueues import keyed_enqueues
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
 from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
+from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
-from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
 # An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
 KnownOutcome = Callable[[], Report | None]
@@ -160,3 +163,49 @@ def _leaves(error: BaseException) -> list[BaseException]:
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for member in error.exceptions for leaf in _leaves(member)]
+
+
+@contextmanager
+def attempt_span(context: Context) -> Iterator[Any]:
+    if "opentelemetry.trace" not in sys.modules:
+        yield None
+        return
+    stack = ExitStack()
+    span = None
+    with errors_printed("starting a span"):
+        span = stack.enter_context(_span(context))
+    try:
+        yield span
+    finally:
+        with errors_printed("ending a span"):
+            stack.close()
+
+
+def _span(context: Context) -> AbstractContextManager[Any]:
+    from opentelemetry import trace
+    from opentelemetry.context import Context as Parent
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    task = context.task
+    carrier = {} if task.traceparent is None else {"traceparent": task.traceparent}
+    parent = TraceContextTextMapPropagator().extract(carrier, context=Parent())
+    attributes: dict[str, str | int] = {
+        "orbit.task_id": task.task_id,
+        "orbit.attempt_id": context.attempt_id,
+        "orbit.attempt": task.attempt,
+        "orbit.handler": task.handler,
+        "orbit.handler_version": task.handler_version,
+    }
+    tracer = trace.get_tracer("orbit_sdk", VERSION)
+    return tracer.start_as_current_span("orbit attempt", parent, trace.SpanKind.CONSUMER, attributes)
+
+
+def set_outcome(span: Any, outcome: str) -> None:
+    if span is None:
+        return
+    with errors_printed("updating a span"):
+        span.set_attribute("orbit.outcome", outcome)
+        if outcome == "FAILED":
+            from opentelemetry.trace import Status, StatusCode
+
+            span.set_status(Status(StatusCode.ERROR))

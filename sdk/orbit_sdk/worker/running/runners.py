@@ -1,27 +1,33 @@
 """Runs each handler where it asks to be run: in a thread, as a coroutine or in a child process."""
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+import queue
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.worker.databases.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.execution import KnownOutcome, execute, execute_coroutine
-from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.pool import Pool, PoolOptions
 from orbit_sdk.worker.running.spawned_template import SpawnedTemplate
+from orbit_sdk.worker.running.thread_calls import TrackingExecutor
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.messages import Profile
 
 JOIN_SECONDS = 0.5
+
+_Job = Callable[[], None] | None  # None ends the thread that gets it.
 
 
 class ProcessPools:
@@ -132,3 +138,145 @@ class Runners:
                     handler, context, with_traceback=self._with_traceback, on_outcome=on_outcome
                 )
         self._on_end(attempt, report)
+
+
+class ThreadPool:
+    """At most `size` daemon threads, started on demand. Jobs must not raise.
+
+    A job goes to the thread that became idle last. If the threads took turns under a light load, each one's database
+    connection would be idle for long enough to need a check before every task.
+
+    Not a ThreadPoolExecutor: for tasks of microseconds, a future per attempt costs more than the task.
+    """
+
+    def __init__(self, size: int, *, name: str) -> None:
+        self._size = size
+        self._name = name
+        self._lock = threading.Lock()  # Keeps a job from entering the backlog while a thread becomes idle.
+        self._backlog: deque[_Job] = deque()
+        self._idle_inboxes: list[queue.SimpleQueue[_Job]] = []
+        self._threads: list[threading.Thread] = []
+        self._usable = 0  # threads that are neither stuck nor about to end
+
+    def submit(self, job: Callable[[], None], *, busy: int) -> None:
+        """`busy` counts the unfinished jobs, including this one. Call it from one thread only. Raises RuntimeError."""
+        if self._usable < min(busy, self._size):
+            self._start_thread()
+        self._assign(job)
+
+    def replace_stuck(self) -> None:
+        self._usable -= 1
+        self._start_thread()
+
+    def retire_one(self) -> None:
+        """End one thread, because a replaced one is available again."""
+        self._assign(None)
+
+    def _start_thread(self) -> None:
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        thread = threading.Thread(target=self._work, name=f"{self._name}-{len(self._threads) + 1}", daemon=True)
+        thread.start()
+        self._threads.append(thread)
+        self._usable += 1
+
+    def _assign(self, job: _Job) -> None:
+        with self._lock:
+            if self._idle_inboxes:
+                self._idle_inboxes.pop().put(job)
+            else:
+                self._backlog.append(job)
+
+    def _next_job(self, inbox: queue.SimpleQueue[_Job]) -> _Job:
+        with self._lock:
+            if self._backlog:
+                return self._backlog.popleft()
+            self._idle_inboxes.append(inbox)
+        return inbox.get()
+
+    def _work(self) -> None:
+        inbox: queue.SimpleQueue[_Job] = queue.SimpleQueue()
+        while (job := self._next_job(inbox)) is not None:
+            job()
+            del job  # An idle thread must not keep its last task in memory.
+
+    def stop(self, *, timeout: float) -> None:
+        for _ in self._threads:
+            self._assign(None)
+        deadline = time.monotonic() + timeout
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+
+class CoroutineLoop:
+    """A separate event loop, so that a coroutine that blocks it delays no lease renewal."""
+
+    def __init__(self, *, name: str) -> None:
+        self._name = name
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        # The coroutines that have not begun. Whichever thread removes one owns it: to run it, or to discard it.
+        self._waiting: dict[str, Coroutine[Any, Any, None]] = {}
+        self._stopped = False
+        self._probed_at: float | None = None
+
+    def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
+        """`coroutine` must not raise. Raises RuntimeError if the loop cannot start."""
+        if self._loop is None:
+            loop = asyncio.new_event_loop()
+            loop.set_default_executor(TrackingExecutor())
+            threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
+            self._loop = loop
+        self._waiting[key] = coroutine
+        self._loop.call_soon_threadsafe(self._start, key)
+
+    def withdraw(self, key: str) -> bool:
+        coroutine = self._waiting.pop(key, None)
+        if coroutine is None:
+            return False
+        coroutine.close()
+        return True
+
+    def cancel(self, key: str) -> None:
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._cancel, key)
+
+    def blocked_seconds(self, now: float) -> float:
+        """Call it regularly, because it sends the probes."""
+        probed_at = self._probed_at  # Read once, because the loop's thread resets it.
+        if probed_at is not None:
+            return now - probed_at
+        if self._loop is not None:
+            self._probed_at = now
+            self._loop.call_soon_threadsafe(self._answer_probe)
+        return 0.0
+
+    def _answer_probe(self) -> None:
+        self._probed_at = None
+
+    def stop(self) -> None:
+        if self._loop is not None:
+            self._stopped = True
+            self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        # An asyncio task can end `run_forever` by raising SystemExit or KeyboardInterrupt.
+        while not self._stopped:
+            with errors_printed("an asyncio task", also=KeyboardInterrupt):
+                loop.run_forever()
+
+    def _start(self, key: str) -> None:
+        if key not in self._waiting:
+            return
+        task = self._tasks[key] = asyncio.create_task(self._begin(key))
+        task.add_done_callback(lambda _: self._tasks.pop(key, None))
+
+    async def _begin(self, key: str) -> None:
+        coroutine = self._waiting.pop(key, None)
+        if coroutine is not None:
+            await coroutine
+
+    def _cancel(self, key: str) -> None:
+        task = self._tasks.get(key)
+        if task is not None:
+            # This goes behind the task's first step. A task cancelled before that would never report an outcome.
+            task.get_loop().call_soon(task.cancel)

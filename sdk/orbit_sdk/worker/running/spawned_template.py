@@ -21,8 +21,14 @@ from orbit_sdk.worker.running.children import NotStarted, Process, spawn
 from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.processes import PreparedCall
 from orbit_sdk.worker.running.system.forks import detach_on_fork
-from orbit_sdk.worker.running.system.inheritance import unshareable_resource
-from orbit_sdk.worker.running.system.template import EXIT_SECONDS, Forker, Target, TemplateLink, prepare_to_fork
+from orbit_sdk.worker.running.system.template import (
+    EXIT_SECONDS,
+    Forker,
+    Target,
+    TemplateLink,
+    prepare_to_fork,
+    unshareable_resource,
+)
 
 
 class SpawnedTemplate:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from orbit_sdk.contract import worker_frames as frames
-from orbit_sdk.encoding.references import result_id_field
+from orbit_sdk.encoding.names import result_id_field
 from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Cancelled, Report
 

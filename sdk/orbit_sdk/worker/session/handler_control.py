@@ -1,12 +1,13 @@
-"""Starts and cancels the handlers of attempts, as their leases begin and end."""
+"""Starts and cancels the handlers of attempts, as their leases begin and end, and logs how they ended."""
 
+import json
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from orbit_sdk.worker.session.attempt_events import lost_lease_fields
+from orbit_sdk.models.tasks import describe_wait
 from orbit_sdk.worker.session.attempts import Attempt, Phase
-from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.messages import Profile
+from orbit_sdk.worker.session.outgoing import LateWork
 from orbit_sdk.worker.session.slots import Slots
 
 
@@ -68,3 +69,44 @@ class HandlerControl:
 
     def log_attempt(self, event: str, attempt: Attempt) -> None:
         self._host.log_event(event, **lost_lease_fields(attempt))
+
+
+class Event(NamedTuple):
+    name: str
+    fields: dict[str, Any]
+
+
+def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
+    report = attempt.report
+    fields = {
+        "handler": attempt.task["handler"],
+        **attempt.task_ids,
+        "state": task_state,
+        "seconds": f"{now - attempt.started_at:.3f}",
+    }
+    if report is None:
+        return Event("task_ended", fields)
+    runs_again = task_state in ("SCHEDULED", "READY")
+    # This is the backoff of a failed step.
+    waits_to_retry = report.wait and report.code and runs_again
+    if report.outcome == "FAILED" or waits_to_retry:
+        fields |= {"code": report.code, "message": report.message}
+        return Event("task_failed", fields | {"attempt": attempt.task.get("attempt"), "will_retry": runs_again})
+    if report.wait is not None and runs_again:
+        fields["waits_for"] = _wait_description(json.loads(report.wait))
+    if report.snooze_ms is not None and runs_again:
+        hold = "" if report.hold is None else f", hold={report.hold}"
+        fields["waits_for"] = f"{report.snooze_ms / 1000:g} s (snoozed{hold})"
+    return Event("task_ended", fields)
+
+
+def _wait_description(wait: dict[str, Any]) -> str:
+    return describe_wait(wait.get("signals", ()), children=wait.get("children", False), until=wait.get("until"))
+
+
+def lost_lease_fields(attempt: Attempt) -> dict[str, Any]:
+    fields = {"attempt_id": attempt.attempt_id, **attempt.task_ids}
+    timeout_ms = attempt.task.get("attempt_timeout_ms")
+    if attempt.has_timed_out and timeout_ms is not None:
+        fields["timeout"] = f"{timeout_ms / 1000:g}"
+    return fields

@@ -6,14 +6,12 @@ from typing import Any
 from orbit_sdk.contract import server_frames as frames
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.worker.outcomes import Fail, Report
-from orbit_sdk.worker.session.attempt_events import result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
-from orbit_sdk.worker.session.handler_control import HandlerControl, Host
-from orbit_sdk.worker.session.late import LateWork
+from orbit_sdk.worker.session.handler_control import HandlerControl, Host, result_event
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import ProtocolViolation, Request, members_of
 from orbit_sdk.worker.session.offers import Offers
-from orbit_sdk.worker.session.outgoing import Outgoing
+from orbit_sdk.worker.session.outgoing import LateWork, Outgoing
 from orbit_sdk.worker.session.renewals import finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
 

@@ -3,7 +3,7 @@
 import math
 import time
 
-from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.worker.session.attempts import Attempt
 
 FINISH_GRACE_SECONDS = 5.0  # A lease ends at most this long after its attempt's timeout.

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
 from orbit_sdk.contract.limits import MESSAGE_ITEMS_MAX
@@ -114,3 +115,17 @@ class Outgoing:
 
 def take_batch[T](queue: deque[T]) -> list[T]:
     return [queue.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(queue)))]
+
+
+@dataclass(slots=True)
+class LateWork:
+    are_results_accepted: bool = False
+    # The server refuses their renewals, but learns from them that a retry, or the next task with the key, must wait.
+    running: set[Attempt] = field(default_factory=set)
+    finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
+    # The unacknowledged results of steps with `once=True`.
+    steps: set[StepReport] = field(default_factory=set)
+
+    @property
+    def has_results(self) -> bool:
+        return self.are_results_accepted and bool(self.finishes or self.steps)

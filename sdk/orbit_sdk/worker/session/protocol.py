@@ -14,7 +14,7 @@ from collections import deque
 from orbit_sdk.contract import server_frames, worker_frames
 from orbit_sdk.contract.limits import FRAME_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
-from orbit_sdk.encoding.server_age import suggests_older_server
+from orbit_sdk.encoding.wire import suggests_older_server
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer
@@ -25,14 +25,12 @@ from orbit_sdk.worker.session.handler_control import HandlerControl
 from orbit_sdk.worker.session.handler_control import Host as Host
 from orbit_sdk.worker.session.inquiries import Inquiries
 from orbit_sdk.worker.session.item_replies import ItemReplies
-from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, members_of, read_frame
-from orbit_sdk.worker.session.offers import Offers
-from orbit_sdk.worker.session.outgoing import Outgoing
+from orbit_sdk.worker.session.offers import Offers, Reserve
+from orbit_sdk.worker.session.outgoing import LateWork, Outgoing
 from orbit_sdk.worker.session.renewals import PROGRESS_SECONDS as PROGRESS_SECONDS
 from orbit_sdk.worker.session.renewals import Renewals, finish_after_progress
-from orbit_sdk.worker.session.reserve import Reserve
 from orbit_sdk.worker.session.resuming import Resumption
 from orbit_sdk.worker.session.slots import Slots
 

@@ -4,10 +4,9 @@ from collections import deque
 
 from orbit_sdk.contract.worker_frames import Renew
 from orbit_sdk.worker.session.attempts import Attempt
-from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import Requests, renewal_item
-from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
+from orbit_sdk.worker.session.outgoing import LateWork, Outgoing, take_batch
 from orbit_sdk.worker.session.slots import Slots
 
 PROGRESS_SECONDS = 1.0

@@ -5,8 +5,7 @@ from collections.abc import Mapping
 from orbit_sdk.contract.server_frames import HeldAttempt
 from orbit_sdk.worker.session.attempts import Attempt, Phase
 from orbit_sdk.worker.session.handler_control import Host
-from orbit_sdk.worker.session.late import LateWork
-from orbit_sdk.worker.session.outgoing import Outgoing
+from orbit_sdk.worker.session.outgoing import LateWork, Outgoing
 from orbit_sdk.worker.session.slots import Slots
 
 

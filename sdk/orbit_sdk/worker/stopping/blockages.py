@@ -4,8 +4,7 @@ import math
 from collections.abc import Callable
 
 from orbit_sdk.worker.handling.handlers import RunIn
-from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
-from orbit_sdk.worker.receiving.intake import OBSERVERS_BLOCKED, Intake
+from orbit_sdk.worker.receiving import OBSERVERS_BLOCKED, ActiveAttempts, Intake
 from orbit_sdk.worker.running import stuck
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.runners import Runners

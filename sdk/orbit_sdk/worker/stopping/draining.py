@@ -4,15 +4,14 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from orbit_sdk.worker.connecting.link import Link
+from orbit_sdk.worker.connecting import Link
 from orbit_sdk.worker.handling.handlers import RunIn
-from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
+from orbit_sdk.worker.receiving import ActiveAttempts
 from orbit_sdk.worker.running.runners import ProcessPools
 from orbit_sdk.worker.session.attempts import Attempt, Phase
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.protocol import WorkerProtocol
-from orbit_sdk.worker.stopping.reasons import Stopping, StopReason
-from orbit_sdk.worker.stopping.recycling import Recycling
+from orbit_sdk.worker.stopping.reasons import Recycling, Stopping, StopReason
 
 INTERRUPT_SECONDS = 3.0  # for reporting the attempts whose processes were killed at the end of a drain
 REPORT_POLL_SECONDS = 0.02

@@ -14,7 +14,7 @@ from websockets.exceptions import WebSocketException
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.worker.connecting.handshake import open_websocket
+from orbit_sdk.worker.connecting import open_websocket
 from orbit_sdk.worker.running.system.reaper import kill_orphans
 
 # This is short, because a service manager soon kills a command that is slow to stop.

@@ -20,8 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from orbit_sdk.contract.exit_timer import ExitTimer
-from orbit_sdk.contract.stop_signals import STOP_SIGNALS
+from orbit_sdk.contract.stop_signals import STOP_SIGNALS, ExitTimer
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.internals.python import before_joining_threads, run_atexit_handlers
 from orbit_sdk.worker.reporting.observers import errors_printed

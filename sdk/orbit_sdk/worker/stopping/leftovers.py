@@ -8,7 +8,7 @@ import threading
 import time
 from contextlib import suppress
 
-from orbit_sdk.contract.exit_timer import ExitTimer
+from orbit_sdk.contract.stop_signals import ExitTimer
 from orbit_sdk.internals.python import before_joining_threads, run_atexit_handlers
 from orbit_sdk.worker.session.lease_clock import elapsed
 

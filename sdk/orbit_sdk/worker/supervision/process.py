@@ -22,9 +22,8 @@ from orbit_sdk.worker.runtime import Runtime, WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.stopping.leftovers import abandon_leftovers, limit_exit_time
-from orbit_sdk.worker.stopping.recycling import Recycling
-from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
-from orbit_sdk.worker.supervision.supervisor import ProcessOptions
+from orbit_sdk.worker.stopping.reasons import Recycling
+from orbit_sdk.worker.supervision.supervisor import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice, ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
 SIGNAL_AGAIN_SECONDS = 1.0

@@ -8,8 +8,7 @@ from typing import Any, Protocol, TypedDict
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.debounce import Debounce
-from orbit_sdk.models.tags import checked_tags
-from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
+from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask, checked_tags
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
 

@@ -1,9 +1,19 @@
-"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt."""
+"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt.
 
+Without the record of a gather's parts, a replay would run the first children again. A part lists its children by
+position, so it also has a digest of the whole list, its `order`. That is empty in a part that the server has written
+for a replay.
+"""
+
+import threading
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import count
+from typing import Any
 
+from orbit_sdk.contract.gathers import GatherPart, packed, part_name
 from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
 from orbit_sdk.encoding.values import marked
@@ -13,17 +23,17 @@ from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.fingerprints import Fingerprint, content_of, positions
-from orbit_sdk.worker.workflows.gather_parts import GatherParts, fits_step_limits, new_part
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, has_room, require_room
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.workflows.step_codec import GatherRecord
-from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
 # The end of its original's children does not wake a replay, so it polls.
 REPLAY_POLL = timedelta(seconds=30)
 CAPACITY_POLL_MAX = timedelta(seconds=60)
+
+_RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from its children's ids.
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,3 +185,130 @@ def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
 def children_changed(name: str) -> Fail:
     advice = "give a new or changed gather its own name=, and compute values that vary in a ctx.step"
     return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {advice}")
+
+
+class GatherNames:
+    def __init__(self, done: Mapping[str, Any]) -> None:
+        self._done = done
+        self._taken: set[str] = set()
+        self._recorded = [name for name, value in done.items() if step_codec.is_gather(value)]  # by earlier attempts
+        self._numbers: Counter[str | None] = Counter()  # by scope, that of the handler's latest call
+        self._branch_calls: Counter[str | None] = Counter()  # by scope
+        self._lock = threading.Lock()
+
+    def choose(self, given: str | None, children: Sequence[SubmitTask], scope: str | None, *, in_branch: bool) -> str:
+        with self._lock:
+            # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints.
+            name_outside_step = step_codec.gather_name(self._numbers[None] + 1)
+            if step_codec.is_gather_without_fingerprint(self._done.get(name_outside_step)):
+                scope = None
+            counter = self._branch_calls if in_branch else self._numbers
+            counter[scope] += 1
+            if given is not None:
+                name = given
+            elif in_branch:
+                name = self._name_in_branch(Fingerprint.of(children), scope)
+            else:
+                name = self._numbered_name(children, scope)
+            if children:
+                self._taken.add(name)
+            return name
+
+    def has_unreached(self, scope: str | None) -> bool:
+        with self._lock:
+            unreached = (name for name in self._recorded if name not in self._taken)
+            return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
+
+    def _numbered_name(self, children: Sequence[SubmitTask], scope: str | None) -> str:
+        own_number = self._numbers[scope]
+        if not children:
+            return step_codec.gather_name(own_number, scope)
+        begun = self._begun(scope)
+        # Named gathers use up numbers too, so a deploy that adds or removes one shifts those of the others.
+        if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
+            return begun[min(begun)]
+        # In the records of releases before 2.0.0, the calls in branches have used up numbers as well.
+        for number in (own_number, own_number + self._branch_calls[scope]):
+            if number in begun:
+                return begun[number]
+        names = (step_codec.gather_name(number, scope) for number in count(own_number))
+        return next(name for name in names if name not in self._taken)
+
+    def _name_in_branch(self, fingerprint: Fingerprint, scope: str | None) -> str:
+        # Gathers with equal children are interchangeable, so it does not matter which branch gets which number.
+        names = (step_codec.branch_gather_name(number, fingerprint.unordered, scope) for number in count(1))
+        name = next(name for name in names if name not in self._taken)
+        if name in self._done:
+            return name
+        # Releases before 2.0.0 numbered the gathers of branches too.
+        numbered = (earlier for earlier in self._begun(scope).values() if self._has_children(earlier, fingerprint))
+        return next(numbered, name)
+
+    def _begun(self, scope: str | None) -> dict[int, str]:
+        """Return the numbered gathers that an earlier attempt has begun and this one has not reached."""
+        begun = {}
+        for name in self._recorded:
+            if name not in self._taken and (number := step_codec.number_of_gather(name, scope)):
+                begun[number] = name
+        # A gather that waits for room in a queue has only parts, whose names do not show its number.
+        own_number = self._numbers[scope]
+        for number in (own_number, own_number + self._branch_calls[scope]):
+            name = step_codec.gather_name(number, scope)
+            if name not in self._taken and part_name(name, 1) in self._done:
+                begun[number] = name
+        return begun
+
+    def _has_children(self, name: str, fingerprint: Fingerprint) -> bool:
+        if name not in self._done:
+            return GatherParts(name, self._done).have_order(fingerprint.ordered)
+        recorded = GatherRecord.decode(self._done[name]).fingerprint
+        return not recorded or Fingerprint.parse(recorded).unordered == fingerprint.unordered
+
+
+class GatherParts:
+    def __init__(self, name: str, done: Mapping[str, Any]) -> None:
+        self._gather = name
+        self._parts: list[GatherPart] = []
+        while self.next_step_name in done:
+            self._parts.append(GatherPart.decode(done[self.next_step_name]))
+
+    @property
+    def next_step_name(self) -> str:
+        return part_name(self._gather, len(self._parts) + 1)
+
+    @property
+    def task_ids(self) -> dict[int, str]:
+        return {position: task_id for part in self._parts for position, task_id in part.task_ids.items()}
+
+    @property
+    def first_parent_id(self) -> str | None:
+        # In a replay, this is the original.
+        return self._parts[0].parent_id if self._parts else None
+
+    def has_part_of(self, parent_id: str) -> bool:
+        # A replay also inherits the parts of its original.
+        return any(part.parent_id == parent_id for part in self._parts)
+
+    def have_order(self, order: str) -> bool:
+        """Whether the recorded positions still refer to the same children, whose current digest is `order`."""
+        return all(part.order == order for part in self._parts if part.order)
+
+    @property
+    def unchecked(self) -> dict[int, str]:
+        """The children in the server's parts, which `have_order` cannot check."""
+        task_ids: dict[int, str] = {}
+        for part in self._parts:
+            if not part.order:
+                task_ids.update(part.task_ids)
+        return task_ids
+
+
+def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
+    """Return the record of a part. `task_ids` must be in ascending order."""
+    return GatherPart(parent_id, order, task_ids).encode()
+
+
+def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
+    placeholder_ids = ["0" * 32] * children  # as long as real task ids
+    gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
+    return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

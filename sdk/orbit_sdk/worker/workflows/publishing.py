@@ -13,7 +13,7 @@ from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import (
     ApiError,

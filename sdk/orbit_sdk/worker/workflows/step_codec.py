@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, Self, TypeGuard
 
 from orbit_sdk.contract.gathers import packed, unpacked
 from orbit_sdk.contract.limits import SIGNAL_PREFIX
-from orbit_sdk.encoding.instants import format_instant, parse_instant
+from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
 from orbit_sdk.worker.workflows.fingerprints import digest
 from orbit_sdk.worker.workflows.publishing import ChildOutcome

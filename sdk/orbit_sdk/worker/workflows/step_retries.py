@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from orbit_sdk.contract import limits
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.errors import WaitTimeout
 from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.states import RetryMode

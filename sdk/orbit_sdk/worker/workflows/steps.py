@@ -32,18 +32,15 @@ from orbit_sdk.worker.outcomes import (
     prevailing_snooze,
 )
 from orbit_sdk.worker.workflows import step_codec
-from orbit_sdk.worker.workflows.branch_children import BranchChildren
-from orbit_sdk.worker.workflows.branches import catch_up, current_task
+from orbit_sdk.worker.workflows.branches import BranchChildren, catch_up, current_task
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
-from orbit_sdk.worker.workflows.gather_names import GatherNames
-from orbit_sdk.worker.workflows.gathering import Gather, Gathers, children_changed
+from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, ReportStep
-from orbit_sdk.worker.workflows.signal_waits import SignalWaits
 from orbit_sdk.worker.workflows.step_retries import StepRetry, Tries
 from orbit_sdk.worker.workflows.step_values import invalid_result
-from orbit_sdk.worker.workflows.waits import Waits
+from orbit_sdk.worker.workflows.waits import SignalWaits, Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
 T = TypeVar("T")

@@ -1,13 +1,21 @@
-"""Suspends a task until a deadline, a signal or the end of its children."""
+"""Suspends a task until a deadline, a signal or the end of its children, with the same outcome in every attempt.
 
-from collections.abc import Callable, Generator, Sequence
+A timeout is recorded, or a late signal would make a later attempt take another path. The first wait for a single signal
+is named after it. A repeated wait, or one for several signals, has a numbered name.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Sequence
 from concurrent.futures import Future
 from datetime import datetime, timedelta
 from typing import Any
 
-from orbit_sdk.contract.limits import WAIT_SIGNALS_MAX
-from orbit_sdk.encoding.instants import format_instant, parse_instant
-from orbit_sdk.worker.outcomes import Suspended
+from orbit_sdk.contract.limits import SIGNAL_NAME_LENGTH_MAX, WAIT_SIGNALS_MAX
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.text_forms import format_instant, parse_instant
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended
+from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.journal import Journal, kind_changed
 from orbit_sdk.worker.workflows.step_codec import WaitKind, decode_deadline, encode_deadline
@@ -66,3 +74,95 @@ class Waits:
         if self._journal.wait_kinds.get(name, kind) != kind:  # The records of release 1.0.0 have no kind.
             raise kind_changed(name)
         return self._journal.read(name, decode_deadline)
+
+
+class SignalWaits:
+    """The waits for signals of one attempt. A `scope` identifies the call of the step that a wait is in, if any."""
+
+    def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
+        self._journal = journal
+        self._waits = waits
+        self._now = now
+        self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()
+        self._alternatives: set[str] = set()  # the signals of the pending waits for any of several
+        self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
+
+    def next_name(self, signals: Sequence[str], scope: str | None) -> str:
+        key = frozenset(signals)
+        is_first = key not in self._has_timed_out
+        if not is_first and not self._has_timed_out[key]:
+            raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
+        self._has_timed_out[key] = False
+        self._numbers[key, scope] += 1
+        # A wait inside a skipped step may have used the signal's name. Its timeout must not count for this wait.
+        first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
+        is_first_for_one_signal = len(signals) == 1 and is_first
+        if is_first_for_one_signal and not step_codec.is_timeout_in_other_step(first_timeout, scope):
+            return signals[0]
+        return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
+
+    def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None, admit: Admit) -> Work:
+        done = self._journal.done
+        timeout_name = step_codec.timeout_name(name)
+        if timeout_name in done:  # It timed out in an earlier attempt, so a signal that has arrived since is ignored.
+            self._has_timed_out[frozenset(signals)] = True
+            return None
+
+        if name not in done and self._first_received(signals) is None:
+            admit()
+        has_numbered_name = name not in signals
+        if has_numbered_name and name not in done:
+            ends_at = None if seconds is None else self._now() + timedelta(seconds=seconds)
+            yield from self._journal.record(name, step_codec.encode_signal_wait(signals, ends_at))
+        received = self._first_received(signals)
+        if received is not None:
+            return received
+
+        until = yield from self._deadline(name, signals, seconds)
+        # An attempt gets the signals only at its start, so the deadline is compared with that time, and not the clock.
+        if until is None or self._waits.woken_at < until:
+            admit()
+            if len(signals) > 1:
+                self._alternatives.update(signals)
+            raise self._waits.suspended(until=until, signals=signals)
+        yield from self._journal.record(timeout_name, step_codec.encode_timeout(scope))
+        self._has_timed_out[frozenset(signals)] = True
+        return None
+
+    def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
+        # Orbit lists records in the order of their arrival.
+        by_record = {step_codec.signal_name(signal): signal for signal in signals}
+        records = self._journal.done.copy()  # Another thread may add one.
+        for name, payload in records.items():
+            if name in by_record:
+                return by_record[name], payload
+        return None
+
+    def _deadline(self, name: str, signals: Sequence[str], seconds: float | None) -> Work:
+        is_named_after_signal = name in signals
+        if is_named_after_signal:
+            if seconds is None:
+                return None
+            return (yield from self._waits.deadline(name, seconds, "SIGNAL"))
+        text = self._journal.done[name]["until"]
+        return None if text is None else parse_instant(text)
+
+    @property
+    def refusal(self) -> Fail | None:
+        """The error that fails the task if its branches together wait for more signals than Orbit watches.
+
+        A wait for one signal is then merely delayed, but a wait for any of several could hang.
+        """
+        if self._alternatives.issubset(self._waits.pending.get("signals", ())):
+            return None
+        rule = f"with wait_for_any, all branches together can wait for at most {WAIT_SIGNALS_MAX} signals"
+        return Fail("STEP_LIMIT", rule)
+
+
+def checked_signals(names: Iterable[str]) -> list[str]:
+    if isinstance(names, str) or not isinstance(names, Iterable):
+        raise ConfigError(f"wait_for_any: names must be a list of signal names, not {names!r}")
+    checked = {checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX): None for name in names}
+    if not 1 <= len(checked) <= WAIT_SIGNALS_MAX:
+        raise ConfigError(f"wait_for_any: names must have 1 to {WAIT_SIGNALS_MAX} elements, not {len(checked)}")
+    return list(checked)

@@ -6,7 +6,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from tasks_app import limits
-from tasks_app.api.responses.errors import STATUS
+from tasks_app.api.responses.envelope import STATUS
 from tasks_app.contract.declarations import Fault, Message, length, printable, rule
 from tasks_app.instants import parse_rfc3339
 from tasks_app.states import TaskState

@@ -3,21 +3,27 @@
 Each operation is one transaction, is safe to repeat, and returns one result per item. An item must match the attempt id
 and fencing token in the locked row, so a worker that has lost its lease is refused however late its message arrives.
 With `wait=False`, an item whose task is locked is answered LOCKED.
+
+A release returns a task to its queue. If a claim has started the task, but its code never ran (`ref.unsent`), the start
+is undone.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.core.attempts import finishing, releasing, renewing, starting
+from tasks_app.domain.core.attempts import finishing, renewing, starting
 from tasks_app.domain.core.attempts.starting import StartBatch
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records.rows import LockedTasks
+from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.fairness.backlogs import KeyLimit
+from tasks_app.domain.workflows import waits
 from tasks_app.rules.attempt_items import (
     FREES_SLOT,
+    Answer,
     AttemptRef,
     FinishItem,
     Item,
@@ -26,9 +32,12 @@ from tasks_app.rules.attempt_items import (
     Result,
     StartItem,
 )
+from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
 
 _RATE_LIMIT_RACES_MAX = 8
 _VERBS: dict[type[Item], str] = {FinishItem: "finish", ReleaseItem: "release", StartItem: "start"}
+
+_RELEASES_BEFORE_BACKOFF = 20  # some releases are normal: drains and lowered limits cause them
 
 
 def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
@@ -63,7 +72,7 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
     starts = [item for item in items if isinstance(item, StartItem)]
 
     finished = finishing.finish_all(ledger, batch.tasks, finishes)
-    released = [releasing.release_one(ledger, batch.tasks, item.ref) for item in releases]
+    released = [release_one(ledger, batch.tasks, item.ref) for item in releases]
     batch.free_finished_slots(ledger)  # The limits were read before those attempts ended.
     finished = [_with_successor(ledger, batch, item, result) for item, result in zip(finishes, finished, strict=True)]
     started = starting.start_all(ledger, batch, starts)
@@ -100,7 +109,7 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 def release_in(ledger: Ledger, items: Sequence[AttemptRef], *, wait: bool) -> list[Result]:
     """The caller flushes the ledger."""
     tasks = LockedTasks(ledger.tx, {item.task_id for item in items}, wait=wait)
-    return [releasing.release_one(ledger, tasks, item) for item in items]
+    return [release_one(ledger, tasks, item) for item in items]
 
 
 def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
@@ -130,3 +139,44 @@ def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool =
 def pass_crash_points(items: Sequence[Item], boundary: str) -> None:
     for kind in set(map(type, items)):
         crash_points.point(f"{_VERBS[kind]}.{boundary}")
+
+
+def release_one(ledger: Ledger, tasks: LockedTasks, ref: AttemptRef) -> Result:
+    row = tasks.rows.get(ref.task_id)
+    expected_state = TaskState.RUNNING if ref.unsent else TaskState.RESERVED
+    if row is None or not row.is_held_by(ref, expected_state):
+        return tasks.refusal(ref)
+    if ref.unsent and not _may_have_started_in_claim(row, ref):
+        return tasks.refusal(ref)  # The worker has asked for this start, so the task may have run.
+    if ref.unsent:
+        _undo_start(ledger, row, ref.attempt_id)
+    else:
+        ledger.move(row, TaskState.READY, changes=_release_backoff(ledger.tx, row))
+    return Result(ref.attempt_id, Answer.RELEASED)
+
+
+def _may_have_started_in_claim(row: TaskRow, ref: AttemptRef) -> bool:
+    return row.steps != Steps.OPEN and (row.retry_mode == RetryMode.SAFE or ref.may_be_unsafe)
+
+
+def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
+    ledger.also("DELETE FROM orbit_attempt WHERE attempt_id = %s", [attempt_id])
+    data = {"attempt": row.attempts, "reason": "NOT_DELIVERED"}
+    changes = {"attempts": row.attempts - 1}
+    if row.cancel_requested_at is not None:
+        ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=changes)
+    else:
+        changes |= _release_backoff(ledger.tx, row)
+        ledger.move(row, TaskState.READY, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
+
+
+def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
+    """Returns the changes that delay a task that is claimed and released repeatedly."""
+    # Every claim raises the fencing token by one, from 0 or from the time of a recovery.
+    unstarted_claims = row.fencing_token - (row.restored_at or 0) - row.attempts - row.yields
+    excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
+    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`.
+    delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
+    if not delay_us:
+        return {}
+    return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us}

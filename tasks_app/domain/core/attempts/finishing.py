@@ -1,31 +1,62 @@
-"""Ends an attempt, when its worker reports an outcome or its lease expires. `ending_of` decides the task's fate."""
+"""Ends an attempt, when its worker reports an outcome or its lease expires. `ending_of` decides the task's fate.
 
+A task stores the worker's error or Orbit's own. For example, a task that times out stores the worker's exception if it
+is retried, and ATTEMPT_TIMEOUT if it fails.
+
+The report that a worker's shutdown has ended an attempt is held back until one more lease has passed. A statement or
+request that the attempt had sent may still be running elsewhere, so the task keeps its keys.
+
+A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here, but the
+first of its kind is stored, so that operators can see what happened.
+"""
+
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.conf import settings
 
-from tasks_app.contract.backoff import jitter_of
+from tasks_app.contract.limits import jitter_of
+from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.core.attempts import shutdown_reports
-from tasks_app.domain.core.attempts.late_reports import LateReports
-from tasks_app.domain.core.attempts.task_errors import error_to_store
+from tasks_app.domain.core.attempts.renewing import lease_end
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records import inquiry_rows, uncounted_attempts
+from tasks_app.domain.core.records import inquiry_rows, late_attempts, uncounted_attempts
 from tasks_app.domain.core.records.inquiry_rows import Declarations
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
-from tasks_app.domain.workflows import waits
-from tasks_app.instants import US_PER_MS, US_PER_SECOND
+from tasks_app.domain.workflows import steps, waits
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
+from tasks_app.models import Attempt, Task
 from tasks_app.observability import telemetry
 from tasks_app.observability.task_metrics import recorder
-from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait
-from tasks_app.rules.endings import Ending, Report, ending_of
+from tasks_app.rules.attempt_items import (
+    Answer,
+    AttemptRef,
+    ErrorReport,
+    FinishItem,
+    Hold,
+    Result,
+    Snooze,
+    Wait,
+    error_json,
+)
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
 _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
+
+_ERROR_MESSAGES = {
+    WORKER_LOST: "the worker was lost and the task has no retries left",
+    ATTEMPT_TIMEOUT: "the attempt took longer than its timeout (attempt_timeout_ms)",
+    STEP_UNKNOWN: "a step was started, but its outcome is unknown",
+}
+_RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
+_DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
+_RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
+_LEASE_LOST = "LEASE_LOST"  # A worker's report with this code says only that the code has stopped, and not why.
 
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
@@ -43,7 +74,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
             result = replace(committed[report_key], answer=Answer.ALREADY)
         elif running_row is None:
             result = late_reports.answer(item, digest, tasks.rows.get(item.ref.task_id))
-        elif shutdown_reports.is_shutdown_report(item):
+        elif is_shutdown_report(item):
             result = _accept_shutdown_report(ledger, item, digest, running_row, declarations)
         else:
             result = _finish_running(ledger, item, digest, running_row, declarations)
@@ -88,12 +119,12 @@ def _accept_shutdown_report(
 ) -> Result:
     if declarations.has_stopped(row):
         return Result(item.ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
-    shutdown_reports.store(ledger, row, item, digest)
+    hold_shutdown_report(ledger, row, item, digest)
     return Result(item.ref.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
 def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarations) -> None:
-    item, digest, stopped_at = shutdown_reports.read(row)
+    item, digest, stopped_at = held_shutdown_report(row)
     ending = _decide_ending(ledger.tx, row, item, declarations, stopped_at=stopped_at)
     _record_metrics(ledger.tx, row, item, ending)
     ledger.end_attempt(item.ref.attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
@@ -248,3 +279,116 @@ def _read_retry_priority(ledger: Ledger, queue_id: str) -> str | None:
         sql = "SELECT queue_id, retry_priority FROM orbit_queue WHERE queue_id = %s"
         ledger.retry_priorities.update(ledger.tx.rows(sql, [queue_id]))
     return ledger.retry_priorities[queue_id]
+
+
+class StoredError(NamedTuple):
+    json: str | None
+    code: str | None
+
+
+_NO_ERROR = StoredError(None, None)
+
+
+def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> StoredError:
+    reported = _NO_ERROR
+    if item is not None and item.error is not None:
+        reported = StoredError(item.error_json(), item.error.code)
+    own_code = ending.error_code
+    is_lost = ending.attempt_state is AttemptState.LOST
+    if not own_code:
+        # A loss that a worker reports must look like an expired lease, which has no report.
+        return _NO_ERROR if is_lost else reported
+    own_takes_precedence = is_lost or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    if reported.json is not None and not own_takes_precedence:
+        return reported
+    details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
+    message = _own_message(own_code, reported.code, is_retried=ending.retry_at is not None)
+    cause = None if is_lost and reported.code == _LEASE_LOST else reported.json
+    return StoredError(error_json(own_code, message, details, cause=cause), own_code)
+
+
+def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> str:
+    if code == WORKER_LOST and reported_code == DRAIN_EXPIRED:
+        return _RETRIED_DRAIN_MESSAGE if is_retried else _DRAINED_MESSAGE
+    if code == WORKER_LOST and is_retried:
+        return _RETRIED_LOSS_MESSAGE
+    return _ERROR_MESSAGES[code]
+
+
+class StoredReport(NamedTuple):
+    item: FinishItem
+    digest: bytes
+    stopped_at: int
+
+
+def is_shutdown_report(item: FinishItem) -> bool:
+    return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
+
+
+def hold_shutdown_report(ledger: Ledger, row: TaskRow, item: FinishItem, digest: bytes) -> None:
+    now_us = ledger.tx.now_us
+    ledger.note_attempt(item.ref.attempt_id, stopped_at=now_us, report_digest=digest, error=item.error_json())
+    ledger.note(row, changes={"lease_until": max(lease_end(row, now_us), row.lease_until or 0)})
+
+
+def held_shutdown_report(row: TaskRow) -> StoredReport:
+    assert row.attempt_id is not None
+    attempt = Attempt.objects.values_list("error", "report_digest", "stopped_at")
+    error_text, digest, stopped_at = attempt.get(pk=row.attempt_id)
+    assert error_text is not None and digest is not None and stopped_at is not None
+    error = json.loads(error_text)
+    details = json.dumps(error["details"]) if "details" in error else None
+    ref = AttemptRef(row.task_id, row.attempt_id, row.fencing_token, row.namespace_id)
+    item = FinishItem(ref, outcome=Report.LEASE_ENDED, error=ErrorReport(error["code"], error["message"], details))
+    return StoredReport(item, bytes(digest), from_datetime(stopped_at))
+
+
+class _StoredAttempt(NamedTuple):
+    fencing_token: int
+    report_digest: bytes | None  # of the report that ended the attempt, if one did
+
+
+class LateReports:
+    def __init__(self, ledger: Ledger, items: Sequence[FinishItem]) -> None:
+        self._ledger = ledger
+        self._items = items
+        self._attempts: dict[tuple[str, str], _StoredAttempt] | None = None
+
+    def answer(self, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
+        ledger, ref = self._ledger, item.ref
+        if self._attempts is None:  # After an outage every report is late, so one query serves the whole batch.
+            self._attempts = self._read_attempts()
+        attempt = self._attempts.get((ref.attempt_id, ref.task_id))
+        if row is None or row.namespace_id != ref.namespace_id:
+            return Result(ref.attempt_id, Answer.LOST)
+        if attempt is None or attempt.fencing_token != ref.fencing_token:
+            return Result(ref.attempt_id, Answer.LOST)
+        if attempt.report_digest is not None and bytes(attempt.report_digest) == digest:
+            return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+        # The attempt was active just now, so it is too early for an inquiry.
+        inquiry_rows.restart_wait(ledger.tx, row, ref)
+        if item.outcome is Report.LEASE_ENDED:
+            ledger.also(*late_attempts.ended_statement(ref.attempt_id))
+        else:
+            self._store(item, row)
+        return Result(ref.attempt_id, Answer.LOST)
+
+    def _read_attempts(self) -> dict[tuple[str, str], _StoredAttempt]:
+        tx = self._ledger.tx
+        table = f"orbit_attempt{tx.dialect.force_primary_key()}"
+        rows = tx.rows(
+            f"SELECT attempt_id, task_id, fencing_token, report_digest FROM {table}"
+            f" WHERE attempt_id IN ({dialect.placeholders(self._items)})",
+            [item.ref.attempt_id for item in self._items],
+        )
+        return {(attempt_id, task_id): _StoredAttempt(token, digest) for attempt_id, task_id, token, digest in rows}
+
+    def _store(self, item: FinishItem, row: TaskRow) -> None:
+        report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
+        if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
+            report = {"outcome": item.outcome.name}  # Erasure runs only once, so a result or error would stay forever.
+        self._ledger.also(
+            "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s"
+            " WHERE attempt_id = %s AND late_report IS NULL",
+            [json.dumps(report, ensure_ascii=False), self._ledger.tx.now_us, item.ref.attempt_id],
+        )

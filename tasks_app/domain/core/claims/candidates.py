@@ -11,7 +11,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.core.attempts.starting import Grants
 from tasks_app.domain.core.claims import capacity as claim_capacity
-from tasks_app.domain.core.claims import index_bookmarks, key_candidates, lookahead, ready_index, shared_reads
+from tasks_app.domain.core.claims import index_bookmarks, key_candidates, lookahead, ready_index
 from tasks_app.domain.core.claims.capacity import Capacity
 from tasks_app.domain.core.claims.ready_index import Seek
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest, cap_urgent
@@ -132,7 +132,7 @@ def _read_queues_with_fairness_keys(
         own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
         if own_seeks:
             reads.append(key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried))
-    return list(chain.from_iterable(shared_reads.run_together(ledger.tx, reads)))
+    return list(chain.from_iterable(ready_index.run_together(ledger.tx, reads)))
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:

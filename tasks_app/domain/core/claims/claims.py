@@ -5,6 +5,8 @@ task turns out to be expired or blocked, or if others have locked more tasks tha
 """
 
 import time
+from collections.abc import Sequence
+from enum import Enum, auto
 
 from django.conf import settings
 
@@ -13,10 +15,13 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, run_transaction, run_verified_transaction
 from tasks_app.domain.core.attempts.starting import Grants
 from tasks_app.domain.core.claims import candidates as claim_candidates
-from tasks_app.domain.core.claims import lookahead, start_budgets
+from tasks_app.domain.core.claims import capacity, index_bookmarks, lookahead, reservation
 from tasks_app.domain.core.claims.candidates import FirstRead
-from tasks_app.domain.core.claims.selection import Selection
-from tasks_app.domain.core.claims.values import ClaimOutcome, ClaimRequest, EmptyReason, Offer
+from tasks_app.domain.core.claims.capacity import Capacity
+from tasks_app.domain.core.claims.crash_isolation import CrashIsolation
+from tasks_app.domain.core.claims.ready_index import Seek
+from tasks_app.domain.core.claims.reservation import LockedCandidates, ResourcePermits
+from tasks_app.domain.core.claims.values import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.models import Task
@@ -102,7 +107,7 @@ def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOu
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
     """Checks the start rates again, just before the commit. Raises RunningLimit."""
-    start_budgets.confirm(tx, outcome)
+    capacity.confirm_budgets(tx, outcome)
     crash_points.point("claim.before_commit")
 
 
@@ -122,3 +127,123 @@ def committed(outcome: ClaimOutcome) -> None:
     telemetry.CLAIMS.labels(result=result).inc()
     telemetry.CLAIMED.inc(len(outcome.offers))
     crash_points.point("claim.committed")
+
+
+class Taken(Enum):
+    EVERYTHING = auto()  # No candidate is left that the claim could take.
+    ALL_CHOSEN = auto()  # It got every task that it chose, but there were further candidates.
+    FEWER = auto()  # Some tasks were expired, blocked or locked by others.
+
+
+class Selection:
+    def __init__(
+        self,
+        ledger: Ledger,
+        request: ClaimRequest,
+        grants: Grants,
+        capacity: Capacity,
+        seeks: Sequence[Seek],
+        *,
+        wait_for_resource_keys: bool,
+    ) -> None:
+        self.offers: list[Offer] = []
+        self._ledger = ledger
+        self._request = request
+        self._grants = grants
+        self._capacity = capacity
+        self._seeks = seeks
+        self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
+        self._isolation = CrashIsolation(ledger, request.claimant)
+        self._tried: set[str] = set()
+        self._left_to_others = False
+
+    def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
+        """Lowers the capacity to the worker's share, so that other workers do not stay idle.
+
+        That means counting tasks, which is too slow while the index has so many dead rows that it needs bookmarks.
+        """
+        capacity = self._capacity
+        within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
+        if self._request.share is None or not within_reach or index_bookmarks.current() is not None:
+            return
+        share = self._request.share(self._ledger.tx, within_reach)
+        if share < len(within_reach):
+            capacity.remaining = share
+            self._left_to_others = True
+
+    def postpone_for_crash_isolation(self) -> bool:
+        """Postpones the next tasks that must not run on this worker, and returns whether there were any.
+
+        Hundreds may follow the first, and would otherwise need a round each.
+        """
+        if not self._isolation.postponed_any:
+            return False
+        ahead = claim_candidates.read_ahead(self._ledger, self._seeks, self._capacity, self._tried)
+        refused = self._isolation.refuse_leading(ahead)
+        if refused:
+            self._tried.update(candidate.task_id for candidate in refused)
+            # `_assign` postpones these tasks, and offers none.
+            self._assign(self._lock([lookahead.Line(refused, len(refused))]))
+        return bool(refused)
+
+    def read_again(self) -> list[Candidate]:
+        candidates = claim_candidates.read(self._ledger, self._seeks, self._capacity, self._tried)
+        return [candidate for candidate in candidates if candidate.task_id not in self._capacity.contention.passed]
+
+    def take(self, candidates: Sequence[Candidate]) -> Taken:
+        chosen = self._choose(candidates)
+        if not chosen:
+            return Taken.EVERYTHING
+        locked = self._lock_with_spares(chosen, candidates)
+        self._tried.update(offer.task.task_id for offer in locked.unassigned)
+        self.offers += self._assign(locked)
+        locked_all = len(locked.unassigned) == len(chosen)
+        assigned_all = len(self.offers) == len(self._tried)  # in all rounds so far
+        if not (locked_all and assigned_all):
+            return Taken.FEWER
+        # The read asked for enough to fill the claim, so if all were chosen, the queues are empty.
+        return Taken.EVERYTHING if len(chosen) == len(candidates) else Taken.ALL_CHOSEN
+
+    def is_complete_after(self, taken: Taken) -> bool:
+        fairness, passed = self._capacity.fairness, self._capacity.contention.passed
+        if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
+            return True
+        # If the choice stopped before a slow key's task, another round would stop there too.
+        has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
+        return fairness.needs_free_slot and has_reached_slow_key
+
+    def outcome(self) -> ClaimOutcome:
+        capacity, limits, permits = self._capacity, self._capacity.limits, self._permits
+        reason_if_empty = EmptyReason.KEY_LIMIT if limits.has_fairness_limits else EmptyReason.NO_WORK
+        return ClaimOutcome(
+            offers=tuple(self.offers),
+            reason=None if self.offers else reason_if_empty,
+            retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not cut short by a rate.
+            may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or self._isolation.postponed_any,
+            needs_free_slot=capacity.fairness.needs_free_slot,
+            left_to_others=self._left_to_others,
+            is_unlimited=not limits.has_any_limit and not permits.has_resource_keys,
+            has_start_rate=limits.has_start_rate,
+        )
+
+    def _choose(self, candidates: Sequence[Candidate]) -> list[Candidate]:
+        capacity, fairness = self._capacity, self._capacity.fairness
+        limit = fairness.before_slow_key if fairness.needs_free_slot else capacity.remaining
+        return self._request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
+
+    def _lock_with_spares(self, chosen: Sequence[Candidate], candidates: Sequence[Candidate]) -> LockedCandidates:
+        contention = self._capacity.contention
+        spares = contention.spares - len(contention.passed)
+        locked = self._lock(lookahead.lines(chosen, candidates, self._capacity, spares))
+        if locked.passed:
+            contention.passed.update(locked.passed)
+            contention.spares = lookahead.widened(len(contention.passed))
+        return locked
+
+    def _lock(self, lines: Sequence[lookahead.Line]) -> LockedCandidates:
+        return reservation.lock_tasks(self._ledger.tx, self._request, lines, self._grants)
+
+    def _assign(self, locked: LockedCandidates) -> list[Offer]:
+        return reservation.assign_tasks(
+            self._ledger, self._request, locked, self._capacity, self._permits, self._isolation
+        )

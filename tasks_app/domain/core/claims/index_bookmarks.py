@@ -12,7 +12,7 @@ from typing import Any
 from tasks_app.databases import dialect
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.models.counts import count_sql
+from tasks_app.models.tenancy import count_sql
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Lane
 

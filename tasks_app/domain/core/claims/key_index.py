@@ -13,8 +13,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.claims import ready_index
 from tasks_app.domain.core.claims.capacity import Capacity
-from tasks_app.domain.core.claims.ready_index import Seek
-from tasks_app.domain.core.claims.shared_reads import Read
+from tasks_app.domain.core.claims.ready_index import Read, Seek
 from tasks_app.domain.core.claims.values import Candidate
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.fairness import backlogs, deferred

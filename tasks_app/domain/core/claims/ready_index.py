@@ -1,9 +1,13 @@
-"""Reads the first READY tasks from the claim index, without locks."""
+"""Reads the first READY tasks from the claim index, without locks.
+
+The reads of several queues share their round trips. A `Read` is a generator that yields the queries of each round trip,
+receives their rows, and returns its result.
+"""
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
-from itertools import product
-from typing import Any, NamedTuple
+from collections.abc import Collection, Generator, Sequence
+from itertools import chain, islice, product
+from typing import Any, NamedTuple, TypeVar
 
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
@@ -13,6 +17,11 @@ from tasks_app.states import Lane
 
 DIRECT_SEEKS_MAX = 4
 _ORDER = "tier, dispatch_at, available_at, task_id"
+
+T = TypeVar("T")
+Read = Generator[Sequence[Query], list[list[tuple[Any, ...]]], T]
+
+_READS_PER_PACKET = 100  # keeps a packet within the database's size limit
 
 
 class Seek(NamedTuple):
@@ -142,3 +151,21 @@ def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
     if urgent_left < wanted:
         reads = [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
     return [(urgency, limit) for urgency, limit in reads if limit > 0]
+
+
+def run_together[T](tx: Tx, reads: Sequence[Read[T]]) -> list[T]:
+    """Returns the results in the order in which the reads end. Each must yield at least once."""
+    results: list[T] = []
+    waiting = [(read, next(read)) for read in reads]
+    while waiting:
+        sent, waiting = waiting[:_READS_PER_PACKET], waiting[_READS_PER_PACKET:]
+        rows = iter(tx.queries(*chain.from_iterable(queries for _, queries in sent)))
+        for read, queries in sent:
+            own_rows = list(islice(rows, len(queries)))
+            try:
+                next_queries = read.send(own_rows)
+            except StopIteration as end:
+                results.append(end.value)
+            else:
+                waiting.append((read, next_queries))
+    return results

@@ -36,8 +36,7 @@ from tasks_app.domain.sequences import sequences
 from tasks_app.observability import tallies, telemetry
 from tasks_app.observability.task_metrics import Ended, recorder
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
-from tasks_app.runtime.announcements import announcer
-from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, publish
+from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, announcer, publish
 from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 
 _NO_LEASE: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from tasks_app import ids
 from tasks_app.contract import celery_calls
-from tasks_app.contract.endings import ENDINGS_MAX, WATCH_PERIOD, EndingKind
+from tasks_app.contract.limits import ENDINGS_MAX, WATCH_PERIOD, EndingKind
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import EventRow
 from tasks_app.databases.dialect import Query, insert_statement

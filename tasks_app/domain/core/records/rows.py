@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from django.conf import settings
 
-from tasks_app.contract.messages import NO_SUCH_TASK
+from tasks_app.contract.limits import NO_SUCH_TASK
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx

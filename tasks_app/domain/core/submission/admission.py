@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from tasks_app import errors
-from tasks_app.contract.tags import decode_tags, tags_of_child
+from tasks_app.contract.limits import decode_tags, tags_of_child
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
@@ -26,20 +26,20 @@ from tasks_app.domain.core.submission.values import (
     Receipt,
     Submission,
 )
-from tasks_app.domain.merging import stopping
+from tasks_app.domain.merging import overlaps
 from tasks_app.domain.merging.debounce_groups import DebounceGroups, lock_debounce_groups
 from tasks_app.domain.merging.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.sequences import sequence_places
-from tasks_app.domain.sequences.sequence_room import SequenceRoom
+from tasks_app.domain.sequences.sequence_places import SequenceRoom
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
 from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.domain.workflows.children import is_flow
 from tasks_app.domain.workflows.trees import cancel_of_late_child
 from tasks_app.errors import OrbitError
-from tasks_app.rules.debounce import OpenGroup
 from tasks_app.rules.submission_request import (
     CONTINUE,
+    OpenGroup,
     SubmitRequest,
     resolve_times,
     semantic_fault,
@@ -215,7 +215,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
 def _delayed_for_stopping_task(tx: Tx, snapshot: Snapshot, request: SubmitRequest, task: TaskView) -> TaskView:
     if not snapshot.unique_keys.must_wait(request):
         return task
-    available_at = max(task.available_at, stopping.next_check_at(tx.now_us, task.deadline_at))
+    available_at = max(task.available_at, overlaps.next_check_at(tx.now_us, task.deadline_at))
     return replace(task, state=TaskState.SCHEDULED, available_at=available_at)
 
 

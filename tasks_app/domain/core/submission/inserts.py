@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
-from tasks_app.contract.tags import encode_tags
+from tasks_app.contract.limits import encode_tags
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
 from tasks_app.databases.dialect import Query, insert_statement
@@ -32,8 +32,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
-from tasks_app.runtime.announcements import announcer
-from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, publish
+from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, announcer, publish
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
 _Row = Sequence[Any]

@@ -1,16 +1,32 @@
-"""Accepts submitted tasks.
+"""Accepts submitted tasks, singly or in a batch with one verdict for each item.
 
 Every task is created here, whether it comes from a submit, a batch, a replay or a plan. The caller gets a receipt only
 after the commit. Nothing is written for a refused submission. `Unavailable` means that the connection was lost during
 the commit, so the task may or may not exist.
+
+A batch's items share transactions. If one fails, the remaining items are retried one by one to find the item that
+caused it.
 """
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from contextlib import closing
+from dataclasses import dataclass
+from enum import Enum
 from functools import partial
+from typing import Final, Self
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
+from tasks_app.databases.transactions import (
+    UNAVAILABLE_ERRORS,
+    CommitOutcomeUnknown,
+    Tx,
+    is_database_unavailable,
+    run_insert_transaction,
+    seconds_left,
+    transaction_deadline,
+)
+from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.core.submission import admission, inserts, registry
 from tasks_app.domain.core.submission.immediate_claim import ClaimFailed, ImmediateClaim
@@ -27,12 +43,16 @@ from tasks_app.domain.core.submission.values import (
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.merging.merged_calls import MergingCall
 from tasks_app.domain.sequences import sequence_places
+from tasks_app.domain.sequences.sequence_places import remaining_items
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import IdempotencyConflict, OrbitError, PermissionDenied, Unauthenticated, Unavailable
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.observability import telemetry
 
 __all__ = ["Accepted", "IfHeld", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
+
+STOPPED_CODE: Final = "BATCH_STOPPED"
+STOPPED_MESSAGE: Final = "not tried in this request; send the item again with the same key and content"
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
@@ -168,3 +188,68 @@ def _record_metrics(outcomes: Sequence[Outcome]) -> None:
             telemetry.ACCEPTED.labels(deduplicated=str(outcome.receipt.deduplicated).lower()).inc()
         elif not isinstance(outcome, Unavailable):  # That task may exist, so it does not count as rejected.
             telemetry.REJECTED.labels(code=outcome.code).inc()
+
+
+class Verdict(Enum):
+    ACCEPTED = "ACCEPTED"
+    REJECTED = "REJECTED"  # nothing was added; the batch continues
+    UNKNOWN = "UNKNOWN"  # the task may or may not exist; ends the batch
+    NOT_ATTEMPTED = "NOT_ATTEMPTED"  # the batch had ended: an unknown outcome, an invalid credential, or a timeout
+
+
+@dataclass(frozen=True, slots=True)
+class ItemResult:
+    verdict: Verdict
+    receipt: Receipt | None = None
+    error: OrbitError | None = None
+
+    @classmethod
+    def of(cls, outcome: Receipt | OrbitError) -> Self:
+        if isinstance(outcome, Receipt):
+            return cls(Verdict.ACCEPTED, receipt=outcome)
+        return cls(Verdict.UNKNOWN if isinstance(outcome, Unavailable) else Verdict.REJECTED, error=outcome)
+
+    @property
+    def ends_batch(self) -> bool:
+        return isinstance(self.error, Unavailable | Unauthenticated)
+
+
+NOT_ATTEMPTED: Final = ItemResult(Verdict.NOT_ATTEMPTED)
+
+
+def accept_all(
+    principal: Principal, submissions: Sequence[Submission], *, is_over: Callable[[], bool]
+) -> list[ItemResult]:
+    """Returns one result per submission, in order. Between transactions, `is_over` says whether to stop early.
+
+    Never raises, which would hide what was committed before: an internal error ends the batch as UNKNOWN.
+    """
+    results: list[ItemResult] = []
+    one_by_one = False
+    while len(results) < len(submissions):
+        if any(result.ends_batch for result in results) or is_over():
+            break
+        remaining = remaining_items(submissions, [result.error for result in results])
+        group = remaining[:1] if one_by_one else remaining
+        try:
+            outcomes = _accept_group(principal, group)
+        except Exception as error:
+            if len(group) > 1 and not is_over():
+                log_fallback("batch", error)
+                one_by_one = True
+                continue
+            telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
+            outcomes = [Unavailable()]
+        for outcome in outcomes:
+            results.append(ItemResult.of(outcome if isinstance(outcome, OrbitError) else outcome.receipt))
+    return results + [NOT_ATTEMPTED] * (len(submissions) - len(results))
+
+
+def _accept_group(principal: Principal, group: Sequence[Submission]) -> list[Outcome]:
+    """Runs one transaction. Returns the outcomes of the first items: at least one, but not always all."""
+    if len(group) == 1:
+        return accept_some(principal, group)
+    # The shared transaction gets only half of the time. If one item waits for a lock until then, the other half remains
+    # to accept the items before it one by one.
+    with transaction_deadline(time.monotonic() + seconds_left() / 2):
+        return accept_some(principal, group)

@@ -2,28 +2,35 @@
 
 Every server sweeps periodically. A sweep selects a batch of due tasks without locks. In one transaction, it then locks
 them with SKIP LOCKED and checks each again, so a stale read changes nothing.
+
+A batch that fails is split and tried again: first by application, then into halves. Once the cause is isolated, that
+row or application is reported and skipped for a while.
 """
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.attempts.finishing import expire_lease
 from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import wake_index
 from tasks_app.domain.core.records.inquiry_rows import Declarations
 from tasks_app.domain.core.records.rows import TaskRow, lock
-from tasks_app.domain.core.sweeps.failures import run_isolating_failures
 from tasks_app.domain.core.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
-from tasks_app.domain.merging import stopping
+from tasks_app.domain.merging import overlaps
 from tasks_app.domain.workflows import waits
+from tasks_app.runtime.failure_backoff import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import NOT_STARTED, EventType, TaskState
 
 _selector = BatchSelector()
+
+Part = Sequence[DueTask]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +73,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         ledger = Ledger(tx)
         declarations = Declarations(tx, rows.values())
         first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
-        waiting = stopping.with_key_of_stopping_task(tx, first_starts)
+        waiting = overlaps.with_key_of_stopping_task(tx, first_starts)
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():
@@ -113,9 +120,51 @@ def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must
     if restored.must_not_start(row):
         restored.make_unknown(ledger, row)
     elif must_wait:
-        ledger.note(row, changes={"available_at": stopping.next_check_at(ledger.tx.now_us, row.deadline_at)})
+        ledger.note(row, changes={"available_at": overlaps.next_check_at(ledger.tx.now_us, row.deadline_at)})
     elif due_since is not None:
         # The task's time in the queue counts from when it was first due, and so includes the time it was held back.
         ledger.move(row, TaskState.READY, changes={"available_at": due_since})
     else:
         ledger.move(row, TaskState.READY)
+
+
+def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: BatchSelector) -> int:
+    """Raises only the errors that no row has caused."""
+    changed = 0
+    parts: list[Part] = [*selector.split_off_earlier_failures(due)]
+    while parts:
+        part = parts.pop(0)
+        try:
+            with short_lock_timeout():
+                changed += sweep(part)
+        except Exception as error:
+            if not may_be_caused_by_a_row(error):
+                raise
+            if len(part) > 1 and not is_lock_error(error):
+                log_fallback("sweep", error)
+            parts = _split_or_skip(part, error, selector) + parts
+        else:
+            crash_points.point("sweep.committed")
+            selector.record_success(part)
+    return changed
+
+
+def _split_or_skip(failed: Part, error: Exception, selector: BatchSelector) -> list[Part]:
+    applications = _by_application(failed)
+    if len(applications) > 1:
+        return applications
+    if is_lock_error(error):  # A locked counter or key blocks every row of the application.
+        selector.record_locked_application(failed[0].application_id, error)
+        return []
+    if len(failed) == 1:
+        selector.record_failed_task(failed[0], error)
+        return []
+    middle = len(failed) // 2
+    return [failed[:middle], failed[middle:]]
+
+
+def _by_application(due: Part) -> list[Part]:
+    groups: dict[str, list[DueTask]] = defaultdict(list)
+    for task in due:
+        groups[task.application_id].append(task)
+    return list(groups.values())

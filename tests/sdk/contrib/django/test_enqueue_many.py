@@ -137,7 +137,7 @@ def test_a_direct_submission_waits_for_room_and_then_names_the_call(
     orbit.create_queue("default", max_unfinished=20)
     patient, impatient = App(), App(Config(submit_seconds=0))
     clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: orbit.run_pending(patient))
-    monkeypatch.setattr("orbit_sdk.tasks.batches.time", clock)
+    monkeypatch.setattr("orbit_sdk.tasks.calls.time", clock)
     calls = [((number,), {}) for number in range(50)]
 
     handles = patient.task(name="echo")(lambda a: a).enqueue_many(calls)

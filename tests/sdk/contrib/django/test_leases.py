@@ -14,8 +14,8 @@ from orbit_sdk import SubmitTask
 from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.relay import turns
-from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
+from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.contrib.django.outbox.relay.listening import Pacer
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
 from orbit_sdk.contrib.django.worker.polling import in_turn
@@ -153,7 +153,7 @@ def test_a_standby_leaves_the_wake_ups_to_a_holder_on_its_machine_until_that_sto
     of_holder, of_standby = Listener(address), Listener(address)
     assert of_standby.listen()
 
-    with closing(turns.Turns(joined(), of_holder)) as holder, closing(turns.Turns(joined(), of_standby)) as standby:
+    with closing(relay.Turns(joined(), of_holder)) as holder, closing(relay.Turns(joined(), of_standby)) as standby:
         assert not standby.wait_for_turn(threading.Event())
         assert of_holder.listen()
         holder.close()
@@ -161,10 +161,10 @@ def test_a_standby_leaves_the_wake_ups_to_a_holder_on_its_machine_until_that_sto
 
 
 def test_a_standby_on_another_machine_leaves_a_stream_to_the_holder(monkeypatch):
-    monkeypatch.setattr(turns, "STREAM_SECONDS", TERM.total_seconds())
+    monkeypatch.setattr(relay, "STREAM_SECONDS", TERM.total_seconds())
     JobLease.objects.create(job="relay:", holder="elsewhere:1:a", renewed_at=Now())
     wake_ups = Mock(wait=Mock(side_effect=[True] * 5 + [False]))
-    standby = turns.Turns(joined(), wake_ups)
+    standby = relay.Turns(joined(), wake_ups)
 
     assert [standby.wait_for_turn(threading.Event()) for _ in range(5)] == [True] * 4 + [False]
 

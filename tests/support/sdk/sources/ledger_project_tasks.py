@@ -9,9 +9,9 @@ from django.db import connections, transaction
 from orbit_sdk import App
 from django.tasks import signals
 from orbit_sdk.contrib.django import task
-from orbit_sdk.contrib.django.atomic import holds, statements
+from orbit_sdk.contrib.django.atomic import holds, records
 
-statements.LOCK_WAIT_SECONDS = 1
+records.LOCK_WAIT_SECONDS = 1
 app = App()
 
 

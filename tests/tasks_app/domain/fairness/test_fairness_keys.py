@@ -12,7 +12,7 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.dispatch import run_cycle
-from tasks_app.domain.core.sweeps import key_rechecks
+from tasks_app.domain.core.sweeps import rechecks
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
@@ -382,7 +382,7 @@ def test_a_shared_resource_key_passes_a_key_that_is_paused_while_it_waits(tenant
     other = f.submit(tenant, fairness_key="other", resource_key="printer")
     f.set_key(tenant, "paused", paused=True)
     KeyUpkeep().step()
-    key_rechecks.recheck_resource_keys()
+    rechecks.recheck_resource_keys()
     offer = f.run_one(tenant)
     assert offer.task.task_id == other
     f.set_key(tenant, "paused")
@@ -399,7 +399,7 @@ def test_every_resource_key_passes_a_paused_key_that_waits_for_many(tenant, monk
     upkeep = KeyUpkeep()
     for _ in range(3):
         upkeep.step()
-        key_rechecks.recheck_resource_keys()
+        rechecks.recheck_resource_keys()
     assert claim_keys(tenant, limit=9) == ["other"] * 5
 
 

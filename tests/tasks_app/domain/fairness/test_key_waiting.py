@@ -7,7 +7,7 @@ import pytest
 
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.queries.wait_reasons import Reason, Waiting, explain
-from tasks_app.domain.reports import attention, starvation, statistics
+from tasks_app.domain.reports import attention, statistics
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
 from tests.tasks_app import factories as f
@@ -89,8 +89,8 @@ def test_tasks_that_their_key_holds_back_are_backlog_but_not_starving(hold: dict
 def test_a_paused_key_does_not_hide_that_other_tasks_starve(
     policy: str, short_queue: int, database: None, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(starvation, "SHORT_QUEUE", short_queue)
-    monkeypatch.setattr(starvation, "SEEK_ROWS", 1)
+    monkeypatch.setattr(statistics, "SHORT_QUEUE", short_queue)
+    monkeypatch.setattr(statistics, "SEEK_ROWS", 1)
     tenant = make_tenant(policy=policy)
     f.set_key(tenant, "a", paused=True)
     for key, priority in (("a", 0), ("a", 1), ("a", 2), ("b", 1), (None, 2)):
@@ -103,7 +103,7 @@ def test_a_paused_key_does_not_hide_that_other_tasks_starve(
 def test_a_starving_priority_is_found_without_reading_the_backlog_of_another_one(
     policy: str, database: None, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(starvation, "SHORT_QUEUE", 0)
+    monkeypatch.setattr(statistics, "SHORT_QUEUE", 0)
     monkeypatch.setattr(statistics, "FRONT_ROWS", 5)
     monkeypatch.setattr(statistics, "LONG_QUEUE", 0)
     tenant = make_tenant(policy=policy)
@@ -120,7 +120,7 @@ def test_a_starving_priority_is_found_without_reading_the_backlog_of_another_one
 def test_the_backlog_of_a_paused_key_is_skipped_in_the_search_for_starving_tasks(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(starvation, "SEEK_ROWS", 5)
+    monkeypatch.setattr(statistics, "SEEK_ROWS", 5)
     monkeypatch.setattr(statistics, "FRONT_ROWS", 5)
     monkeypatch.setattr(statistics, "LONG_QUEUE", 0)
     f.set_key(tenant, "a", paused=True)

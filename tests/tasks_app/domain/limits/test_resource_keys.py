@@ -14,7 +14,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims import claims, reservation
 from tasks_app.domain.core.claims.claims import Offer
-from tasks_app.domain.core.sweeps import key_rechecks
+from tasks_app.domain.core.sweeps import rechecks
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.resource_keys import NoPermit
 from tasks_app.domain.tenants.applications import set_namespace_limits
@@ -231,7 +231,7 @@ def test_a_waiter_that_somebody_holds_is_passed_over_and_looked_at_again(tenant:
     with holding("orbit_task", "task_id = %s", [second]):
         f.finish(offer)
     assert (lane(second), f.key_row(tenant).recheck_at is not None) == (Lane.HELD, True)
-    assert key_rechecks.recheck_resource_keys() == 1
+    assert rechecks.recheck_resource_keys() == 1
     assert (lane(second), f.key_row(tenant).recheck_at) == (Lane.KEYED, None)
 
 
@@ -308,7 +308,7 @@ def test_a_raise_that_is_cut_short_after_its_commit_is_finished_by_maintenance(
         with pytest.raises(OperationalError):
             set_namespace_limits(tenant.namespace_id, {"resource_limit": 2}, actor=SYSTEM)
     assert [lane(task_id) for task_id in ids] == [Lane.KEYED, Lane.HELD, Lane.HELD]
-    assert (key_rechecks.recheck_resource_keys(), key_rechecks.recheck_resource_keys()) == (1, 0)
+    assert (rechecks.recheck_resource_keys(), rechecks.recheck_resource_keys()) == (1, 0)
     assert [lane(task_id) for task_id in ids] == [Lane.KEYED, Lane.KEYED, Lane.HELD]
 
 
@@ -341,7 +341,7 @@ def test_a_raise_alongside_acceptances_and_finishes_forgets_no_waiter(database: 
     acts += [lambda: f.finish(f.run_one(tenant))]
     acts += [lambda: set_namespace_limits(tenant.namespace_id, {"resource_limit": 20}, actor=SYSTEM)]
     assert not [answer for answer in together(acts) if isinstance(answer, BaseException)]
-    key_rechecks.recheck_resource_keys()
+    rechecks.recheck_resource_keys()
     assert len(f.claim_ids(tenant, limit=20)) == 11
 
 
@@ -387,7 +387,7 @@ def test_permits_never_pass_their_limit_and_every_task_is_done(database: None):
                     f.start(tenant, offer)
                     f.finish(offer)
                     done += 1
-            key_rechecks.recheck_resource_keys()
+            rechecks.recheck_resource_keys()
             if not offers and f.queue_row(tenant.queue_id).unfinished + f.queue_row(other).unfinished == 0:
                 break
         return done

@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 from tasks_app.contract import gathers
+from tasks_app.domain import unknown
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import bulk_actions, replays
 from tasks_app.domain.controls.bulk_actions import Dismiss, Reconcile, Replay, Verb
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.errors import AlreadyExists, FailedPrecondition, NotFound, OrbitError, QueueFull
 from tasks_app.models import Step, Task
 from tasks_app.rules.endings import Report
@@ -132,7 +132,7 @@ def test_a_late_report_just_before_the_lock_refuses_only_its_task(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offers = [f.in_state(tenant, TaskState.UNKNOWN) for _ in range(3)]
-    interfere(monkeypatch, bulk_reconciliation, "resolve_together", lambda: f.finish(offers[1]))
+    interfere(monkeypatch, unknown, "resolve_together", lambda: f.finish(offers[1]))
     results = run(tenant, RETRY, seen([f.id_of(offer) for offer in offers]))
     assert isinstance(results[f.id_of(offers[1])], FailedPrecondition)
     assert [f.state(offer) for offer in offers] == ["READY", "UNKNOWN", "READY"]

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
+from tasks_app.domain import unknown
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.unknown import incidents
-from tasks_app.domain.unknown.incidents import Cause, open_incidents
+from tasks_app.domain.unknown import Cause, open_incidents
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tests.tasks_app import factories as f
@@ -16,7 +16,7 @@ def groups(tenant: Tenant) -> list[tuple[Cause, int]]:
 
 
 def test_losses_are_grouped_by_worker_session_and_other_causes_by_handler(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(incidents, "READ_TASKS", 3)
+    monkeypatch.setattr(unknown, "READ_TASKS", 3)
     for worker in (tenant, replace(tenant, session_id="b" * 32)):
         f.lose(f.running(worker))
         f.step(in_step := f.running(worker), "charge", StepEvent.BEGUN)

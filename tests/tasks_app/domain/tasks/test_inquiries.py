@@ -17,7 +17,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.records.inquiry_rows import open_inquiry
 from tasks_app.domain.core.records.rows import lock_own
-from tasks_app.domain.inquiries import asking, late_results
+from tasks_app.domain.inquiries import answering, asking
 from tasks_app.domain.inquiries.status import needs_person
 from tasks_app.domain.workflows import steps
 from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
@@ -406,8 +406,8 @@ def test_a_task_is_checked_while_another_holds_its_resource_key(tenant: Tenant, 
 
 
 def report_late(tenant: Tenant, task: Offer) -> Answer:
-    late_results.expire_leases([f.held(task)])
-    return late_results.accept_success(f.report_of(task, result="7"), f.starter(tenant)).answer
+    answering.expire_leases([f.held(task)])
+    return answering.accept_success(f.report_of(task, result="7"), f.starter(tenant)).answer
 
 
 @pytest.mark.parametrize("lose", [f.lose, f.expire_lease])
@@ -427,7 +427,7 @@ def test_only_the_late_successes_of_unknown_tasks_need_a_decision(tenant: Tenant
     for task in (*unknown, retried):
         lose(task)
 
-    decidable = late_results.expire_leases([f.held(task) for task in (*unknown, retried, retried)])
+    decidable = answering.expire_leases([f.held(task) for task in (*unknown, retried, retried)])
 
     assert decidable == {task.task.task_id for task in unknown}
     assert (f.state(retried), f.row(retried).losses) == (S.SCHEDULED, 1)
@@ -441,7 +441,7 @@ def test_many_late_reports_take_as_many_round_trips_as_one(tenant: Tenant):
             f.expire_lease(task)
         with CaptureQueriesContext(connection) as packets:
             assert {result.answer for result in attempts.move(list(map(f.report_of, tasks)))} == {Answer.LOST}
-            assert late_results.expire_leases(list(map(f.held, tasks))) == set()
+            assert answering.expire_leases(list(map(f.held, tasks))) == set()
         return len(packets)
 
     assert round_trips(10) == round_trips(1)
@@ -461,8 +461,8 @@ def test_only_the_result_of_the_open_step_resolves_it(tenant: Tenant, lose: Call
     f.step(task, "charge", StepEvent.BEGUN)
     lose(task)
     done = StepItem(f.held(task), "charge", StepEvent.DONE, "7")
-    assert not late_results.accept_step(replace(done, name="other"), starter)
-    assert not late_results.accept_step(replace(done, result=TOO_LARGE), starter)
+    assert not answering.accept_step(replace(done, name="other"), starter)
+    assert not answering.accept_step(replace(done, result=TOO_LARGE), starter)
     assert f.state(task) is S.UNKNOWN and report_late(tenant, task) is Answer.LOST
-    assert late_results.accept_step(done, starter)
+    assert answering.accept_step(done, starter)
     assert (f.state(task), [step.result for step in f.rows_of("orbit_step")]) == (S.READY, ["7"])

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 from django.db import connection, transaction
 
-from orbit_project.serving import idle_poll
+from orbit_project.serving import maintenance
 from tasks_app import ids
 from tasks_app.contract.bookmarks import Bookmarks
 from tasks_app.databases import bookmarks as time_bookmarks
@@ -50,7 +50,7 @@ def snapshot(tenant):
 
 def set_bookmarks(tenant):
     index_bookmarks.current()
-    idle_poll.idle_loops()
+    maintenance.idle_loops()
     event_feed.has_new_events(tenant.namespace_id, after=2**40)
     bookmarks.refresh()
 
@@ -102,7 +102,7 @@ def test_reads_do_not_step_over_ended_tasks(tenant):
         "claim": lambda: f.claim_one(tenant, handlers=HANDLERS),
         "speculative claim": lambda: f.claim_one(tenant, handlers=HANDLERS, is_speculative=True),
         "skipped queues": lambda: queues_with_work([tenant.queue_id]),
-        "idle poll": idle_poll.idle_loops,
+        "idle poll": maintenance.idle_loops,
         "sweep": f.sweep,
         "feed": lambda: event_feed.sequence(tenant.namespace_id),
     }
@@ -157,7 +157,7 @@ def test_the_next_scan_finds_a_task_that_is_due_below_the_bookmark(tenant, monke
     set_bookmarks(tenant)
     f.due(task_id, seconds_ago=seconds_ago)
     bookmarks.refresh()
-    assert "sweep" not in idle_poll.idle_loops()
+    assert "sweep" not in maintenance.idle_loops()
     assert f.sweep() == 1
 
 

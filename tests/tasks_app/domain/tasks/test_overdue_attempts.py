@@ -3,7 +3,7 @@
 import pytest
 from django.conf import settings
 
-from tasks_app.contract.endings import EndingKind
+from tasks_app.contract.limits import EndingKind
 from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.models import Task

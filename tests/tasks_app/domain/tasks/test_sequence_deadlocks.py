@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission import submission
 from tasks_app.errors import Exhausted, FailedPrecondition
 from tasks_app.models import Task
 from tasks_app.rules.endings import Report
@@ -104,7 +104,7 @@ def test_a_batch_of_children_gets_that_room_and_no_more(tenant, limit):
     head, _ = f.running(tenant, **K), f.submit_many(tenant, 2, **K)
     limit(tenant, max_unfinished=4)
     children = [f.submission_of(tenant, **f.child_of(head)) for _ in range(5)]
-    results = batches.accept_all(tenant.principal, children, is_over=lambda: False)
+    results = submission.accept_all(tenant.principal, children, is_over=lambda: False)
     assert [result.error is None for result in results] == [True, True, True, False, False]
     assert_sound()
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from orbit_project.serving.idle_poll import idle_loops
+from orbit_project.serving.maintenance import idle_loops
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import run_now
 from tasks_app.domain.core.dispatch import run_cycle
-from tasks_app.domain.core.submission import batches, submission
-from tasks_app.domain.core.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.core.sweeps.rechecks import recheck_sequences
 from tasks_app.domain.deletion import delete_queue
 from tasks_app.domain.plans import firing
 from tasks_app.domain.upkeep import checks
@@ -165,7 +165,7 @@ def test_a_lost_commit_lets_no_item_pass_a_refused_one(tenant, proxy):
     f.submit(tenant)
     items = [f.submission_of(tenant, **one) for one in ({}, {"queue_id": tenant.queue(max_unfinished=0), **K}, K)]
     proxy.lose(Loss(When.AFTER))
-    first, *others = batches.accept_all(tenant.principal, items, is_over=lambda: False)
+    first, *others = submission.accept_all(tenant.principal, items, is_over=lambda: False)
     assert first.receipt.deduplicated
     assert [type(result.error) for result in others] == [QueueFull, QueueFull]
 

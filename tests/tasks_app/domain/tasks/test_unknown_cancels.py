@@ -3,12 +3,12 @@
 import pytest
 
 from tasks_app.contract.outbox.tree_cancels import CancelAnswer, CancelRequest
+from tasks_app.domain import unknown
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls.bulk_cancellation import Position, cancel_page
 from tasks_app.domain.controls.relayed_cancels import cancel_for_relay
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.queries.task_filters import TaskFilter
-from tasks_app.domain.unknown import bulk_reconciliation
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.retries import RetryPolicy
@@ -81,7 +81,7 @@ def test_an_operators_retry_does_not_override_a_cancel(tenant: Tenant):
     f.cancel(tenant, selected)
     f.reconcile(tenant, single, Decision.RETRY)
     revision = f.row(selected).revision
-    bulk_reconciliation.resolve(
+    unknown.resolve_many(
         tenant.principal, f.id_of(selected), Decision.RETRY, revision=revision, reason="not done", actor=SYSTEM
     )
     assert (f.state(single), f.state(selected)) == (S.CANCELED, S.CANCELED)

@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.credentials import authenticate, revoke_credential, rotate_credential
-from tasks_app.domain.tenants.project_credentials import renewal, set_up_project
+from tasks_app.domain.tenants.projects import renewal, set_up_project
 from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import Credential
 from tests.support.waiting import eventually

@@ -1,6 +1,6 @@
 """Retention keeps what a workflow or a replay needs in order not to repeat or lose a call."""
 
-from tasks_app.contract.generated_keys import workflow_key
+from tasks_app.contract.idempotency_keys import workflow_key
 from tasks_app.domain.controls import replays
 from tasks_app.rules.endings import Report
 from tests.support.domain.retention import count, prune

@@ -8,10 +8,10 @@ import pytest
 from django.db import connection, transaction
 
 from orbit_project.serving import maintenance
-from tasks_app.contract.generated_keys import new_direct_key
+from tasks_app.contract.idempotency_keys import new_direct_key
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import retention
-from tasks_app.domain.retention import Retention, pacing, queries, rounds
+from tasks_app.domain.retention import Retention, kind, pacing, rounds
 from tasks_app.management.commands import orbit_prune
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import periodic
@@ -40,14 +40,14 @@ def run_round(retention_of_node):
 @pytest.fixture
 def read(monkeypatch):
     """The keys of the rows that retention has read."""
-    keys, oldest = [], queries.oldest_rows
+    keys, oldest = [], kind.oldest_rows
 
     def watched(*arguments):
         rows, last = oldest(*arguments)
         keys.extend(row[0] for row in rows)
         return rows, last
 
-    monkeypatch.setattr(queries, "oldest_rows", watched)
+    monkeypatch.setattr(kind, "oldest_rows", watched)
     return keys
 
 

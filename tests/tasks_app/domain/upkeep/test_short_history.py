@@ -7,7 +7,7 @@ import pytest
 
 from orbit_project.config.configuration import ConfigurationError
 from tasks_app import ids
-from tasks_app.contract.generated_keys import new_direct_key, new_outbox_key
+from tasks_app.contract.idempotency_keys import new_direct_key, new_outbox_key
 from tasks_app.domain import audit, retention
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
@@ -15,7 +15,7 @@ from tasks_app.domain.core.submission.submission import accept_some
 from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.recovery import lost_tasks
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.retention import generated_keys, overdue, queries
+from tasks_app.domain.retention import generated_keys, kind, overdue
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
@@ -156,14 +156,14 @@ def test_only_a_credential_of_its_queue_releases_a_key(tenant, in_days):
 
 def test_kept_rows_are_read_again_only_twice_a_day(tenant, in_days, monkeypatch):
     unfinished, loop, read = f.submit(tenant), retention.Retention(sleep=lambda seconds: None), []
-    oldest = queries.oldest_rows
+    oldest = kind.oldest_rows
 
     def watched(*arguments):
         rows, last = oldest(*arguments)
         read.extend(row[0] for row in rows)
         return rows, last
 
-    monkeypatch.setattr(queries, "oldest_rows", watched)
+    monkeypatch.setattr(kind, "oldest_rows", watched)
     for days, reads in ((8, 1), (8.4, 1), (8.6, 2)):
         in_days(days)
         while loop.step():

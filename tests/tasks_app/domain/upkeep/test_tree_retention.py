@@ -4,7 +4,7 @@ import pytest
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
-from tasks_app.domain.workflows import descendants, trees
+from tasks_app.domain.workflows import children, trees
 from tasks_app.rules.endings import Report
 from tests.support.domain.retention import count, prune
 from tests.support.domain.retention import in_days as in_days
@@ -31,7 +31,7 @@ def cancel_tree(tenant, task_id):
 
 
 def counts(tenant, task):
-    return tuple(descendants.child_counts(tenant.principal, f.id_of(task)).values())
+    return tuple(children.child_counts(tenant.principal, f.id_of(task)).values())
 
 
 @pytest.mark.parametrize(

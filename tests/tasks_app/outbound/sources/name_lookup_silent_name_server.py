@@ -1,5 +1,5 @@
 import socket
-from tasks_app.outbound.http_call import call_once
+from tasks_app.outbound import call_once
 
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
     silent.bind(("127.0.0.1", 53))

@@ -25,16 +25,18 @@ from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worke
 from orbit_sdk.contrib.celery.logfile import enable_loggers
 from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.project import all_tasks, declared_queues
-from orbit_sdk.contrib.celery.worker import child_connections, loading, losses
+from orbit_sdk.contrib.celery.worker import late_endings, loading
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.errors import OrbitError
+from orbit_sdk.worker.databases.django_connections import fresh_connections, reset_connections
 from orbit_sdk.worker.reporting import events
 from orbit_sdk.worker.reporting.json_output import inherit_json_output
+from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.background import JobFailed, in_background
 from orbit_sdk.worker.running.children import spawn
-from orbit_sdk.worker.running.django_project import close_before_fork
+from orbit_sdk.worker.running.django_project import close_before_fork, close_pools
 from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.running.processes import Routine
 from orbit_sdk.worker.running.system.template import Template
@@ -164,12 +166,12 @@ class Controller(CeleryWorker):
             size=size,
             routine=Routine(
                 set_up,
-                around_job=child_connections.around_task,
-                on_idle=child_connections.on_idle,
+                around_job=connections_around_task,
+                on_idle=close_idle_connections,
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
-            on_loss=partial(losses.report, self.app, fails_plain_tasks=self.has_celery_defaults),
+            on_loss=partial(late_endings.loss_report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )
 
     def _watch_template(self, stopping: threading.Event) -> None:
@@ -256,3 +258,25 @@ def set_up_logging(app: Celery) -> None:
     app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)
     enable_loggers()
     inherit_json_output()
+
+
+@contextmanager
+def connections_around_task() -> Iterator[None]:
+    """Reset the connections around a task, and then close Django's connection pools, as Celery does.
+
+    Orbit makes a few queries for every task, so with CONN_MAX_AGE=0, even a task that never uses the database would
+    have to connect. A connection that only Orbit has used therefore stays open until `close_idle_connections`.
+    """
+    with fresh_connections(keeps_own=True):
+        yield
+    with errors_printed("closing the database pools"):
+        close_pools()
+
+
+def close_idle_connections() -> None:
+    """Celery's worker closes its connections whatever CONN_MAX_AGE says, and Orbit's follows that setting."""
+    if this_worker().has_celery_defaults:
+        release_connections()
+    else:
+        reset_connections()
+    close_pools()

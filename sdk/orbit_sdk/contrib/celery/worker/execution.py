@@ -18,11 +18,11 @@ from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
-from orbit_sdk.contrib.celery.worker import rate_limits, records, requests, results
+from orbit_sdk.contrib.celery.worker import rate_limits, requests, results
 from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
 from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.runs import CANNOT_BE_STORED, Run, is_in_worker
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.execution import HandlerFunction, reconciler
@@ -40,7 +40,7 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
             delivery = _claim(task, ctx, payload)
         except Fail as failure:  # Without a delivery, the synchronizer would never log this failure.
             if not failure.retryable:
-                records.failed_without_result(task.name, ctx.task.task_id, failure.message)
+                requests.log_failure_without_result(task.name, ctx.task.task_id, failure.message)
             raise
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
         return _report(ctx, deliveries.ending_of(delivery))
@@ -105,7 +105,7 @@ def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> E
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
         return None
-    records.received(request)
+    requests.log_received(request)
     return requests.revoke(request, delivery, requests.EXPIRED if is_expired else "revoked")
 
 
@@ -158,7 +158,7 @@ def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
 
 def _announce(request: Request) -> None:
     """Do what Celery's consumer does when it receives a task."""
-    records.received(request)
+    requests.log_received(request)
     if internals.has_receivers(signals.task_received):
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
@@ -183,7 +183,7 @@ def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome, children=False)
     except PermissionDenied as error:
         reason = f"{ending.outcome}, and the worker may not cancel tasks"
-        records.failed_without_result(ctx.task.handler, ctx.task.task_id, reason)
+        requests.log_failure_without_result(ctx.task.handler, ctx.task.task_id, reason)
         raise Fail(ending.state.value, reason) from error
     except OrbitError as error:
         raise postponed(ctx, f"the task cannot be canceled: {error}") from error

@@ -1,4 +1,9 @@
-"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name."""
+"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name.
+
+With some result backends, the task `chord_unlock`, the *poll*, retries itself until a chord's members have ended.
+Between two of its runs, nothing is due, and the worker would see no work left. So a `--burst` worker waits for the next
+run.
+"""
 
 import logging
 import threading
@@ -12,17 +17,18 @@ from django.db.models import Max
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import VERSION
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery
-from orbit_sdk.contrib.celery.options import options_of
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.options import CHORD_UNLOCK, options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
-from orbit_sdk.contrib.celery.worker import chord_polls, late_endings
-from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
+from orbit_sdk.contrib.celery.worker import late_endings
 from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
-from orbit_sdk.contrib.celery.worker.loading import load_in_child, prepare_tasks
+from orbit_sdk.contrib.celery.worker.loading import keeping_variables, load_in_child, prepare_tasks
 from orbit_sdk.contrib.celery.worker.rate_limits import shorten_waits
 from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
 from orbit_sdk.errors import NotFound
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.execution import register
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -30,6 +36,11 @@ from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
+
+# Celery polls every second, unless the caller asks for a delay.
+DUE_SECONDS_MAX = 3.0
+WAIT_SECONDS_MAX = 10.0  # The whole wait is limited, because a poll's queue may be paused or have no worker.
+PAUSE_SECONDS = 0.1
 
 
 class CeleryTasks:
@@ -121,4 +132,26 @@ class CeleryTasks:
         Synchronizer(self._app, client).catch_up()
 
     def wait_for_polls(self, client: OrbitClient) -> None:
-        chord_polls.wait_for_next(client)
+        wait_for_chord_poll(client)
+
+
+def wait_for_chord_poll(client: OrbitClient) -> None:
+    """Wait for one more run of each poll that is due soon. Its end may depend on members that are not due."""
+    ends_at = time.monotonic() + WAIT_SECONDS_MAX
+    for poll in list(_due_soon(client)):
+        while time.monotonic() < ends_at and not _has_run_since(poll, client.get_task(poll.task_id)):
+            time.sleep(PAUSE_SECONDS)
+
+
+def _due_soon(client: OrbitClient) -> Iterator[Task]:
+    now = time.time()
+    soon = Delivery.objects.filter(state=State.WAITING, starts_at__range=(now - DUE_SECONDS_MAX, now + DUE_SECONDS_MAX))
+    for task_id, reference in soon.values_list("task_id", "reference"):
+        with suppress(NotFound):  # The task is still in the outbox.
+            task = client.get_task(task_id or reference)
+            if task.handler == CHORD_UNLOCK:
+                yield task
+
+
+def _has_run_since(before: Task, now: Task) -> bool:
+    return now.ended or (now.attempts > before.attempts and now.state is not TaskState.RUNNING)

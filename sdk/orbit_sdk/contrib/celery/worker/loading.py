@@ -2,29 +2,39 @@
 
 A forked child inherits the loaded project, and needs only `set_up`. A spawned child is a new program, and imports this
 module before Django is set up, so modules that need models are imported inside functions.
+
+Context variables pass from one task of a thread to the next, as in Celery, and Django keeps its caches in one. Orbit
+runs each attempt in a context of its own, so a task's variables would otherwise end with it.
 """
 
 import logging
 import multiprocessing
 import os
 import signal
+import sys
+import threading
 from collections.abc import Iterable
+from contextvars import copy_context
 from functools import cache, partial
+from typing import Any, TextIO
 
 from celery import Celery, platforms, signals
 from celery.app.utils import find_app
+from celery.utils.log import LoggingProxy, get_logger
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
 from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
-from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
-from orbit_sdk.contrib.celery.worker.printed_text import log_printed_text
 from orbit_sdk.internals.python import add_finalizer
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.databases.guard import guard_connections
+from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.running.django_project import load_django_project
+
+_thread = threading.local()
+_UNSET = object()
 
 
 def set_up(index: int, kind: str = "Fork") -> None:
@@ -96,3 +106,37 @@ def load_in_child(name: str) -> HandlerFunction:
 
     task = all_tasks(celery_app())[name]
     return partial(keeping_variables, partial(run_attempt, task, options_of(task)))
+
+
+def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> object:
+    """Under `celery worker`, restore the previous task's variables. Orbit's own end with their attempt."""
+    is_celery_worker = this_worker().has_celery_defaults
+    if not is_celery_worker:
+        return run(ctx, payload)
+    initial = copy_context()
+    for variable, value in getattr(_thread, "kept", ()):
+        variable.set(value)
+    try:
+        return run(ctx, payload)
+    finally:
+        _thread.kept = [
+            (variable, value)
+            for variable, value in copy_context().items()
+            if value is not initial.get(variable, _UNSET) and not variable.name.startswith("orbit_")
+        ]
+
+
+class _LoggedStream(LoggingProxy):
+    """Unlike Celery's own proxy, it keeps the stream's `fileno` and `buffer`, which a Django task may use."""
+
+    def __init__(self, stream: TextIO, level: int | str) -> None:
+        super().__init__(get_logger("celery.redirected"), level)
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def log_printed_text(level: int | str) -> None:
+    sys.stdout = _LoggedStream(sys.stdout, level)
+    sys.stderr = _LoggedStream(sys.stderr, level)

@@ -11,7 +11,7 @@ from celery.worker.request import Request
 from django.db import connections
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery import bulk, deliveries, internals
+from orbit_sdk.contrib.celery import deliveries, internals, statements
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.worker import slow_hooks
@@ -22,8 +22,8 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
-from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.tasks.restore_tokens import inheriting
+from orbit_sdk.encoding.names import reference_of
+from orbit_sdk.tasks.endings import inheriting
 from orbit_sdk.worker.databases.guard import own_statements
 
 RESULTS_PER_TRANSACTION = 50
@@ -62,7 +62,7 @@ class _Batch:
         with own_statements():
             for start in range(0, len(references), RESULTS_PER_TRANSACTION):
                 part = references[start : start + RESULTS_PER_TRANSACTION]
-                for committed in bulk.change_parts(part, self._end_locked, only_waiting=True):
+                for committed in statements.change_parts(part, self._end_locked, only_waiting=True):
                     self._finish(committed)
 
     def _end_locked(self, locked: list[Delivery]) -> list[Delivery]:

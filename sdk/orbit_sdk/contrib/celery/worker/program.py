@@ -24,7 +24,7 @@ from django.core.checks import run_checks
 from django.core.management.base import CommandError
 from django.db import InterfaceError, OperationalError
 
-from orbit_sdk.contract.command_errors import database_errors_in_one_line
+from orbit_sdk.contract.driver_errors import database_errors_in_one_line
 from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.errors import unsupported

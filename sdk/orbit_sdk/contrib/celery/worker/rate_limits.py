@@ -16,7 +16,7 @@ from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import RateLimit
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.polling import poll
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.encoding.wire import post
 from orbit_sdk.worker.worker import Worker
 

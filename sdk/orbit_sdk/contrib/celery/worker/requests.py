@@ -1,8 +1,9 @@
-"""Builds Celery's `Request` for a delivery, and tells Celery about the endings that its tracer does not see.
+"""Builds Celery's `Request` for a delivery, and gives Celery the endings and log records that its tracer misses.
 
-Those are a revoke, a hard time limit and a lost worker.
+Those endings are a revoke, a hard time limit and a lost worker.
 """
 
+import logging
 from contextlib import suppress
 from typing import Any
 
@@ -17,13 +18,16 @@ from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.contrib.celery.worker import records, slow_hooks
+from orbit_sdk.contrib.celery.worker import slow_hooks
 from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
 from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
 
 EXPIRED = "expired"
+
+_strategy_log = logging.getLogger("celery.worker.strategy")
+_request_log = logging.getLogger("celery.worker.request")
 
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
@@ -95,7 +99,7 @@ def fail(request: Request, delivery: Delivery, error: Exception) -> None:
         with slow_hooks.watching(request, delivery.reference):
             commit.call_errbacks()
             announce_failure(request, error)
-            records.failed_outside_tracer(request, error)
+            log_failure_outside_tracer(request, error)
 
 
 def store_failure(request: Request, error: Exception) -> None:
@@ -145,3 +149,30 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
             cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
             call_hook(signals.task_revoked.send, request.task, request=context, **cause)
     return ending
+
+
+def log_received(request: Request) -> None:
+    """The project may have replaced the format."""
+    if _strategy_log.isEnabledFor(logging.INFO):
+        arguments = {"args": request.argsrepr, "kwargs": request.kwargsrepr}
+        data = {"id": request.id, "name": request.name, "eta": request.eta, **arguments}
+        _strategy_log.info(internals.received_format(), data, extra={"data": data})
+
+
+def log_soft_limit(seconds: float, name: str, celery_id: str) -> None:
+    _request_log.warning("Soft time limit (%ss) exceeded for %s[%s]", seconds, name, celery_id)
+
+
+def log_hard_limit(seconds: float, name: str, celery_id: str) -> None:
+    _request_log.error("Hard time limit (%ss) exceeded for %s[%s]", seconds, name, celery_id)
+
+
+def log_failure_outside_tracer(request: Request, error: Exception) -> None:
+    """Log a failure that Celery's tracer has not logged, such as a hard time limit or a lost worker."""
+    data = {"id": request.id, "name": request.name}
+    _request_log.error("Task handler raised error: %r", error, exc_info=error, extra={"data": data})
+
+
+def log_failure_without_result(name: str, task_id: str, reason: str) -> None:
+    """Log a failure that Celery's result backend does not show, such as that of an invalid payload."""
+    _request_log.error("Task %s (%s in Orbit) failed: %s", name, task_id, reason)

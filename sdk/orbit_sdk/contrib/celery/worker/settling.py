@@ -1,6 +1,9 @@
 """Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision.
 
 Orbit's final state wins, and replaces any result that Celery already has.
+
+Orbit may erase a sensitive task's payload before Celery has been told the outcome, so the delivery keeps a copy of the
+message until the task cannot run again.
 """
 
 import enum
@@ -19,10 +22,10 @@ from celery.worker.request import Request
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import deliveries, revocations, tenants
-from orbit_sdk.contrib.celery.messages import as_text, reference_in
+from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy, as_text, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.stages import Stage, stage_of
-from orbit_sdk.contrib.celery.worker import erasure, requests, results, time_limits
+from orbit_sdk.contrib.celery.worker import requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
@@ -33,7 +36,7 @@ from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import Decision, TaskState
-from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
+from orbit_sdk.tasks.endings import inheriting, restore_token_of
 from orbit_sdk.worker.databases.guard import project_statements
 from orbit_sdk.worker.outcomes import Fail
 
@@ -75,8 +78,8 @@ class Settlement:
         # ROUTINE for a delivery that has ended means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
-        if is_finished and erasure.has_secrets(delivery):
-            return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
+        if is_finished and has_secrets(delivery):
+            return NextCheck.UNTIL_ERASED if may_run_again(self._client, delivery) else NextCheck.NEVER
         return next_check
 
     def _compare(self) -> NextCheck:
@@ -283,3 +286,24 @@ def _exception_of(task: Task) -> Exception:
     else:
         exception = TaskError(f"{error.code}: {error.message}")
     return cast(Exception, exception)
+
+
+def has_secrets(delivery: Delivery) -> bool:
+    stored = (text for text in (delivery.message, delivery.retry) if text and SECRECY in text)
+    return any(Message.of_payload(json.loads(text)).secrecy == Secrecy.SENSITIVE for text in stored)
+
+
+def may_run_again(client: OrbitClient, delivery: Delivery) -> bool:
+    """Return whether the delivery's outbox entry can be resent, or its first or its latest task can be replayed."""
+    entry = None if delivery.task_id else entries.find(delivery.reference)
+    if entry is not None and entry.state != OutboxState.SENT:
+        return not entry.has_ended_canceled
+    # The reference finds the first task, and `task_id` is the latest replay. A replay needs the payload.
+    return any(_has_payload(client, task_id) for task_id in (delivery.task_id, delivery.reference) if task_id)
+
+
+def _has_payload(client: OrbitClient, task_id: str) -> bool:
+    try:
+        return client.get_task(task_id).erased_at is None
+    except NotFound:
+        return False

@@ -25,8 +25,8 @@ from django.db.models import QuerySet
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contract.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
-from orbit_sdk.contrib.celery import bulk, deliveries, revocations, statements
+from orbit_sdk.contract.limits import ENDINGS_MAX, HANDLERS_MAX, EndingKind
+from orbit_sdk.contrib.celery import deliveries, revocations, statements
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker import mass_cancels
@@ -36,7 +36,7 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
 from orbit_sdk.contrib.django.sharing.pooling import release_connections, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import NotFound
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.tasks import endings
@@ -151,7 +151,7 @@ class Synchronizer:
                 references_to_check.add(unlinked_reference)
         if agreeing_references:
             statements.delete(Delivery, agreeing_references)
-        bulk.change(references_to_check, partial(bulk.update, is_urgent=True, check_at=_DUE_NOW))
+        statements.change_many(references_to_check, partial(statements.update_many, is_urgent=True, check_at=_DUE_NOW))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
         """Take canceled tasks out of their queues, and claim their deliveries as a batch for `_settle_batch`.
@@ -176,9 +176,9 @@ class Synchronizer:
                 elif not (is_same_task and _is_settled(delivery)):
                     handled_task_ids.discard(canceled_id)
             deliveries.leave_queue(waiting)
-            return bulk.update(waiting, is_urgent=True, check_at=claimed_until)
+            return statements.update_many(waiting, is_urgent=True, check_at=claimed_until)
 
-        claimed = bulk.change(entry_by_reference, claim_waiting)
+        claimed = statements.change_many(entry_by_reference, claim_waiting)
         if claimed:
             entry_ids = {delivery.reference: entry_by_reference[delivery.reference].pk for delivery in claimed}
             self._batches.append((entry_ids, claimed_until))
@@ -193,7 +193,7 @@ class Synchronizer:
         except Exception, SystemExit:  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
-        bulk.change(entry_ids, partial(_end_claim, claimed_until))
+        statements.change_many(entry_ids, partial(_end_claim, claimed_until))
         return True
 
     def _reference_if_never_begun(self, ending: Ending) -> str | None:
@@ -258,8 +258,8 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
     settled = [delivery for delivery in claimed if _is_settled(delivery)]
     unsettled = [delivery for delivery in claimed if not _is_settled(delivery)]
     after_retention, _ = _PAUSES[NextCheck.AFTER_RETENTION]
-    bulk.update(settled, is_urgent=False, check_at=time.time() + after_retention)
-    return bulk.update(unsettled, check_at=_DUE_NOW)
+    statements.update_many(settled, is_urgent=False, check_at=time.time() + after_retention)
+    return statements.update_many(unsettled, check_at=_DUE_NOW)
 
 
 def _is_settled(canceled: Delivery) -> bool:

@@ -21,7 +21,7 @@ from django.db import Error as DatabaseError
 from orbit_sdk.contrib.celery import revocations
 from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.tenants import of_request
-from orbit_sdk.contrib.celery.worker import records
+from orbit_sdk.contrib.celery.worker import requests
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.context import Context
@@ -106,14 +106,14 @@ class _Overseer:
             message = f"the task exceeded its time limit of {self.hard_seconds:g} s"
             details = {"seconds": self.hard_seconds}
             self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
-            records.hard_limit_exceeded(self.hard_seconds, ctx.task.handler, self.celery_id)
+            requests.log_hard_limit(self.hard_seconds, ctx.task.handler, self.celery_id)
         # A revoke reaches the worker as a requested cancel, but only while the task has its lease.
         if self.report is None and ctx.cancel_reason in ("REQUESTED", "LEASE_LOST") and now >= self.look_up_at:
             self.look_up_at = now + LOOKUP_SECONDS
             self._follow_revocation(ctx, pid)
         if self.report is None and now >= self.soft_at:
             self.soft_at = math.inf
-            records.soft_limit_exceeded(self.soft_seconds, ctx.task.handler, self.celery_id)
+            requests.log_soft_limit(self.soft_seconds, ctx.task.handler, self.celery_id)
             _send(pid, signal.SIGUSR1)
         return self.report if now >= self.kill_at else None
 

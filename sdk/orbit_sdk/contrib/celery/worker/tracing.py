@@ -29,7 +29,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
 from orbit_sdk.contrib.celery.stages import REQUEUED_OUTCOME
-from orbit_sdk.contrib.celery.worker import records, requests, results, slow_hooks
+from orbit_sdk.contrib.celery.worker import requests, results, slow_hooks
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.worker.outcomes import Fail
 
@@ -231,7 +231,7 @@ class Trace(abc.ABC):
         """Commit a failure that the tracer has not handled, and call its hooks."""
         self._end(requests.failure_of(error), partial(requests.store_failure, self._request, error))
         requests.announce_failure(self._request, error)
-        records.failed_outside_tracer(self._request, error)
+        requests.log_failure_outside_tracer(self._request, error)
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
         """Commit the ending with the deferred messages and `store`, or raise _NotCommitted."""

@@ -12,7 +12,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.tasks.submission_rules import check_request
-from orbit_sdk.worker.handling.atomic_children import Publication
+from orbit_sdk.worker.handling.atomic import Publication
 from orbit_sdk.worker.workflows.children import Parent
 
 

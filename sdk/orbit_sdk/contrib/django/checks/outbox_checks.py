@@ -1,4 +1,6 @@
-"""Checks that outbox entries are written where a relay reads them. `checks/project.py` registers these system checks.
+"""Checks that outbox entries are written where a relay reads them, in tables that can store every character.
+
+`project.py` registers these system checks.
 
 Here, a *tenant* is one of django-tenants or django-pgschemas, which give each tenant a PostgreSQL schema.
 """
@@ -7,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
+from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 from django.db import connections, router
@@ -23,6 +26,13 @@ _SCHEMAS_SHOWN = 5
 _REMOVE_TABLES = (
     "In each tenant's schema that has the tables orbit_outbox_*, send the waiting entries with "
     "`orbit_outbox_relay --once`, and then drop those tables."
+)
+
+_APP_LABELS = ("orbit_outbox", "orbit_celery")
+_UNICODE_SETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030", "binary")  # They can store every character.
+_COLUMNS = (
+    "SELECT DISTINCT table_name, character_set_name FROM information_schema.columns"
+    " WHERE table_schema = DATABASE() AND table_name LIKE 'orbit%'"
 )
 
 
@@ -124,3 +134,47 @@ def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
             hint=hint,
             id="orbit_sdk.W017",
         )
+
+
+def check_character_sets(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Report connections and tables that refuse some text. These are warnings, because all other tasks work."""
+    models = [model for model in apps.get_models() if model._meta.app_label in _APP_LABELS]
+    for alias in databases or ():
+        if connections[alias].vendor != "mysql":
+            continue
+        tables = {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}
+        if tables:
+            yield from _check_database(alias, tables)
+
+
+def _check_database(alias: str, tables: set[str]) -> Iterator[CheckMessage]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SELECT @@character_set_database, @@character_set_connection")
+        default_set, connection_set = cursor.fetchone()
+        cursor.execute(_COLUMNS)
+        columns = [(table, charset) for table, charset in cursor.fetchall() if table in tables]
+    if connection_set not in _UNICODE_SETS:
+        yield _warning(
+            f"The connection to the database {alias!r} uses the character set {connection_set}.",
+            f"Set 'charset' to 'utf8mb4' in DATABASES[{alias!r}]['OPTIONS'], and in any SET NAMES statement.",
+        )
+    # A column that stores no text has no character set.
+    limited_tables = {table: charset for table, charset in columns if charset and charset not in _UNICODE_SETS}
+    # `migrate` runs this check just before it creates the missing tables, which will get the default set.
+    if default_set not in _UNICODE_SETS:
+        missing_tables = tables - {table for table, _ in columns}
+        limited_tables |= dict.fromkeys(missing_tables, default_set)
+    if limited_tables:
+        names = " and ".join(sorted(set(limited_tables.values())))
+        statements = " ".join(
+            f"ALTER TABLE `{table}` CONVERT TO CHARACTER SET utf8mb4;" for table in sorted(limited_tables)
+        )
+        yield _warning(
+            f"Orbit's tables in the database {alias!r} use the character set {names}.",
+            f"After `migrate`, run: {statements}",
+        )
+
+
+def _warning(problem: str, hint: str) -> CheckMessage:
+    consequence = "Arguments, signals and results with other characters, such as emoji, cannot be stored."
+    return Warning(f"{problem} {consequence}", hint=hint, id="orbit_sdk.W050")

@@ -25,8 +25,7 @@ from django.db import connections, router
 from django.urls import get_script_prefix, is_valid_path
 
 from orbit_sdk.contract.limits import HELLO_QUEUES_MAX
-from orbit_sdk.contrib.django.checks.charset_checks import check_character_sets
-from orbit_sdk.contrib.django.checks.outbox_checks import check_tenant_apps, check_unread_outboxes
+from orbit_sdk.contrib.django.checks.outbox_checks import check_character_sets, check_tenant_apps, check_unread_outboxes
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits

@@ -8,13 +8,17 @@ Do not add members. Deployed workers refuse unknown ones, and Orbit refuses a re
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.tasks.call_types import CallTypes
 
 VERSION = "v1"  # of the handler of every Django task
 EXPECTED = 'the payload must be {"args": […], "kwargs": {…}}, with or without "priority" and "id"'
@@ -23,6 +27,8 @@ _PRIORITIES = range(-100, 101)
 
 # Every validated task, by backend alias and module path. A backend cannot keep this, because each thread has its own.
 DECLARED_TASKS: dict[tuple[str, str], DjangoTask] = {}
+
+_cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)
 
 
 @dataclass(frozen=True)
@@ -89,3 +95,25 @@ def _renamed_task(path: str) -> DjangoTask | None:
         if task.backend in configured_backends and path in (options_of(task).aliases or ()):
             return task
     return None
+
+
+def types_of(task: DjangoTask) -> CallTypes:
+    return _cached_types(task.func, takes_context=task.takes_context, decimals_are_json=False)
+
+
+def encoded(task: DjangoTask, call: Call) -> Call:
+    """Return the call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
+    try:
+        return Call(**types_of(task).payload(call.args, call.kwargs), priority=call.priority, reference=call.reference)
+    except InvalidRequest as error:
+        raise TypeError(f"{task.module_path}: {str(error).removeprefix('payload.')}") from None
+
+
+def restore_arguments(result: TaskResult, call: Call, *, must_fit: bool = False) -> None:
+    """Restore the arguments' types in place. One that does not fit stays JSON, or with `must_fit` raises Fail."""
+    if call.typed:
+        types = types_of(result.task)
+        restore = types.arguments if must_fit else types.readable_arguments
+        args, kwargs = restore(result.args, result.kwargs, call.typed)
+        result.args[:] = args
+        result.kwargs.update(kwargs)

@@ -6,8 +6,7 @@ from typing import Any
 from orbit_sdk.contract.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import ConfigError
-lazy from orbit_sdk.models.queues import StartRate
-lazy from orbit_sdk.models.rates import RATE_FORM, read_rate
+lazy from orbit_sdk.models.queues import RATE_FORM, StartRate, read_rate
 
 Limits = dict[str, Any]  # keyword arguments of `create_queue` and `update_queue`
 

@@ -15,9 +15,8 @@ from django.conf import settings
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
-from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, read_payload
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, encoded, read_payload
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.models.tasks import Accepted, SubmitTask

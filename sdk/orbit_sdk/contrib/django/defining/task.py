@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.defining.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.options import own_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
-from orbit_sdk.tasks.batches import Calls, for_each_call
+from orbit_sdk.tasks.calls import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown

@@ -15,9 +15,8 @@ from uuid import UUID
 
 from django.utils.module_loading import import_string
 
-from orbit_sdk.contract.limits import NAME_LENGTH_MAX
-from orbit_sdk.contract.tags import TAGS_MAX
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.contract.limits import NAME_LENGTH_MAX, TAGS_MAX
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.calls import NO_TENANTS

@@ -5,7 +5,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import InterfaceError, OperationalError
 
-from orbit_sdk.contract.command_errors import database_errors_in_one_line
+from orbit_sdk.contract.driver_errors import database_errors_in_one_line
 from orbit_sdk.internals.django import is_from_command_line
 
 

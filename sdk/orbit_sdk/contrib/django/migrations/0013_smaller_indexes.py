@@ -8,7 +8,7 @@ from django.db import migrations, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from orbit_sdk.contract.online_indexes import OnlineIndexes
+from orbit_sdk.contract.schema_changes import OnlineIndexes
 
 ENTRIES = "orbit_outbox_outboxentry"
 # The columns and the condition of each. A test of a column that is never NULL keeps other queries out of the index.

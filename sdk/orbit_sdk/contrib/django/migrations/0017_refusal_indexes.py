@@ -7,7 +7,7 @@ from django.apps.registry import Apps
 from django.db import migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from orbit_sdk.contract.online_indexes import OnlineIndexes
+from orbit_sdk.contract.schema_changes import OnlineIndexes
 
 ENTRIES = "orbit_outbox_outboxentry"
 CONDITIONS = {

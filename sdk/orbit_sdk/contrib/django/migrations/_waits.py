@@ -17,9 +17,7 @@ from django.db import DatabaseError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.signals import post_migrate, pre_migrate
 
-from orbit_sdk.contract.migration_waits import WaitReporter
-from orbit_sdk.contract.mysql_schema_changes import LOCK_WAIT_TIMEOUT, is_repetition
-from orbit_sdk.contract.online_indexes import LOCK_TIMEOUT_MS
+from orbit_sdk.contract.schema_changes import LOCK_TIMEOUT_MS, LOCK_WAIT_TIMEOUT, WaitReporter, is_repetition
 from orbit_sdk.internals.django import add_execute_wrapper, remove_execute_wrapper
 
 _LOCK_NOT_AVAILABLE = "55P03"

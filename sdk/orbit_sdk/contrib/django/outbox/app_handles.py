@@ -16,11 +16,11 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.contrib.django.destinations import destination_of, main_backend
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import calls
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox import schedule_changes
 from orbit_sdk.contrib.django.outbox.calls import write_call, write_calls
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.calls import Outgoing
@@ -78,7 +78,7 @@ class OutboxHandle(TaskHandle[Any]):
 
     @staticmethod
     def write_schedule_change(name: str, change: ScheduleChange) -> None:
-        schedule_changes.store(name, change)
+        calls.store_schedule_change(name, change)
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:

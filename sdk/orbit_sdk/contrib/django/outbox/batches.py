@@ -14,15 +14,13 @@ from orbit_sdk.contract.outbox.sequences import sequence_key_in
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
-from orbit_sdk.contrib.django.outbox.places import add_places
-from orbit_sdk.contrib.django.outbox.tags import index_tags, tags_in
+from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of, tags_in
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.batches import prefix_call_index
+from orbit_sdk.tasks.calls import prefix_call_index
 from orbit_sdk.tasks.repeated_calls import Definition
 
 ROWS_PER_STATEMENT = 1000

@@ -6,34 +6,43 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
+from typing import Any
 
 from django.db import DatabaseError, IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.repeating import poll_pauses
-from orbit_sdk.contract.generated_keys import is_workflow_key, new_outbox_key
-from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
+from orbit_sdk.contract import limits
+from orbit_sdk.contract.call_digests import is_derived
+from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
+from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, CHECK_SECONDS_MIN, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox import erasures, old_rows
-from orbit_sdk.contract.outbox.characters import escaped, is_character_error
+from orbit_sdk.contract.outbox.erasures import ERASED, erased
+from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.contract.outbox.too_old import CODE as TOO_OLD
-from orbit_sdk.contract.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.contrib.django.defining.priorities import possible_levels
-from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy
+from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox.comparison import different_members
-from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
-from orbit_sdk.contrib.django.outbox.places import add_places
-from orbit_sdk.contrib.django.outbox.tags import index_tags
+from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
-from orbit_sdk.encoding.references import reference_of as reference_of
+from orbit_sdk.encoding.jsoncodec import (
+    InvalidJson,
+    Literal,
+    Numbers,
+    canonical,
+    decode,
+    encode_text,
+    invalid_value_path,
+)
+from orbit_sdk.encoding.names import reference_of as reference_of
 from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
@@ -45,6 +54,8 @@ _WAITS_FOR_BY_CODE = {
     "APPLICATION_FULL": "room in its application's quota",
     TOO_OLD: "you to upgrade the server, and then the relay",
 }
+
+_WHOLE_REQUEST = "request"  # reported in place of a member's name if a request is not a JSON object
 
 
 class OutboxConflict(OrbitError):
@@ -434,3 +445,62 @@ def decode_request(text: str) -> SubmitTask:
 
 def digest_of(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()
+
+
+def different_members(stored: str, request: str, destination: str) -> list[str]:
+    """Return the names of the JSON members in which two requests differ. Numbers count as written.
+
+    Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
+    """
+    if stored == request:
+        return []
+    try:
+        # A stored sensitive payload may have been replaced with its digest, so `erased` does that to both.
+        both = [decode(erased(text), numbers=Numbers.LITERAL) for text in (stored, request)]
+        if not all(isinstance(members, dict) for members in both):
+            return [_WHOLE_REQUEST]
+        policy = policy_of(destination)
+        first = _canonical_members(both[0], policy)
+        second = _canonical_members(both[1], policy)
+    except InvalidJson:  # A damaged entry equals no valid request.
+        return [_WHOLE_REQUEST]
+    return sorted(name for name in first.keys() | second.keys() if first.get(name) != second.get(name))
+
+
+def _canonical_members(members: dict[str, Any], policy: Policy | None) -> dict[str, object]:
+    return {name: canonical(value) for name, value in _with_defaults(members, policy).items()}
+
+
+def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
+    complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
+    # Orbit leaves these two members out when it compares requests.
+    complete.pop("restore_token", None)
+    complete.pop("tags", None)
+    complete.setdefault("sequence_on_failure", "halt")
+    # Releases can derive different keys for `unique=True` from one call, so all derived keys count as equal.
+    if is_derived(members.get("unique_key")):
+        complete["unique_key"] = True
+    if ERASED in complete:  # This member has the digest of a sensitive payload.
+        complete["payload"] = complete.pop(ERASED)
+    if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
+        complete.setdefault("delay_ms", 0)
+    # Otherwise, a task without a priority gets that of its queue, its namespace or its parent.
+    if policy is Policy.AGED and "parent_task_id" not in members:
+        complete.setdefault("priority", 0)
+    return complete
+
+
+def _complete_retry(retry: Any) -> Any:
+    if not isinstance(retry, dict):
+        return retry
+    if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
+        return {"max_attempts": 1, **retry}
+    initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
+    exceeds_default_max = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
+    return {
+        "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,
+        "initial_backoff_ms": initial,
+        "max_backoff_ms": initial if exceeds_default_max else limits.RETRY_MAX_BACKOFF_MS_DEFAULT,
+        "multiplier": limits.RETRY_MULTIPLIER_DEFAULT,
+        **retry,
+    }

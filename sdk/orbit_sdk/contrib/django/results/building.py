@@ -16,12 +16,18 @@ from django.db import Error as DatabaseError
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
-from orbit_sdk.contract.messages import NO_SUCH_TASK
+from orbit_sdk.contract.limits import NO_SUCH_TASK
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultDoesNotExist, TaskResultStatus
-from orbit_sdk.contrib.django.defining.arguments import encoded, restore_arguments
 from orbit_sdk.contrib.django.defining.deferred import DeferredRead, defer_fields
-from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, known_task, read_payload
+from orbit_sdk.contrib.django.defining.payloads import (
+    VERSION,
+    Call,
+    encoded,
+    known_task,
+    read_payload,
+    restore_arguments,
+)
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
     OrbitTaskCanceled,
@@ -33,16 +39,15 @@ from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.results.task_errors import class_path as class_path
 from orbit_sdk.contrib.django.results.task_errors import ended_the_task, error_of_class, errors_of, final_error
-from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.options import KEY_OPTIONS
-from orbit_sdk.tasks.reading import TaskReader
-from orbit_sdk.tasks.tag_search import FoundTask
+from orbit_sdk.tasks.reading import FoundTask, TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
 lazy from orbit_sdk.client.blocking import OrbitClient
 
@@ -336,7 +341,7 @@ def get_task(backend: SendsToOrbit, task_id: str, result_id: str) -> Task:
 def visible_entry(backend: SendsToOrbit, result_id: str) -> OutboxEntry | None:
     entry = find_entry(result_id)
     if entry is not None:
-        from orbit_sdk.contrib.django.outbox.tags import tags_in  # its models need the app registry
+        from orbit_sdk.contrib.django.outbox.indexes import tags_in  # its models need the app registry
 
         _require_visible(backend, result_id, tags_in(entry.request))
     return entry

@@ -5,7 +5,7 @@ A reference and a task ID have the same form, so the outbox is searched first.
 
 from typing import TYPE_CHECKING
 
-from orbit_sdk.contract.messages import NO_SUCH_TASK
+from orbit_sdk.contract.limits import NO_SUCH_TASK
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, alias_in, destination_of
 from orbit_sdk.contrib.django.results import building

@@ -17,9 +17,8 @@ from django.db import router
 from orbit_sdk.client.answers import one
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import poll_pauses, wait_timeout
-from orbit_sdk.contract.messages import NO_SUCH_TASK
-from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
-from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
+from orbit_sdk.contract.limits import NO_SUCH_TASK
+from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks, orbit_tables
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.encoding.wire import check_id, get
@@ -27,8 +26,7 @@ from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, 
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.tasks.reading import TaskReader
-from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
+from orbit_sdk.tasks.reading import FoundTask, TagSearch, TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
 
 T = TypeVar("T")

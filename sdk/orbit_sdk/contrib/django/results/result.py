@@ -11,8 +11,8 @@ from asgiref.sync import sync_to_async
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus
-from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.deferred import DeferredFields
+from orbit_sdk.contrib.django.defining.payloads import types_of
 from orbit_sdk.contrib.django.defining.tenants import current_scope
 from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
 from orbit_sdk.errors import ApiError

@@ -1,27 +1,35 @@
-"""Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables.
+"""Opens the tables of a derived database, and builds the tasks and attempts of the HTTP API from their rows.
 
 A row becomes a *document*, which must equal the JSON object that the API would return. In SQL, `{orbit}` stands for the
 prefix of Orbit's tables, and `t` is the task.
+
+Whatever transaction the project has open, a read must see exactly what is committed, must leave no lock that would
+block a migration of Orbit, and must not break that transaction if it fails.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
+
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.contract.child_counts import count_children
 from orbit_sdk.contract.tag_index import Query, TagIndex, Wanted, ids_query, shared_tasks_sql
 from orbit_sdk.contract.task_fields import STORED_OPTIONS
-from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables, Row
-from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import Policy, RetryMode
-from orbit_sdk.tasks.reading import with_shared_tasks
-from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
+from orbit_sdk.tasks.reading import CANCELABLE, FoundTask, TagSearch, with_shared_tasks
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _ID_LEAD_MS = 2000  # A task's ID begins with a time, which is less than this far ahead of the task's `created_at`.
@@ -68,6 +76,9 @@ _NAMESPACE_ID = """(
 )"""
 _HANDLER_REFS = f"SELECT handler_ref FROM {{orbit}}orbit_handler WHERE namespace_id = {_NAMESPACE_ID}"
 _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id = found.task_id)"
+
+Row = dict[str, Any]
+_MYSQL_OPTIONS = {"isolation_level": "read committed", "charset": "utf8mb4"}  # also Django's defaults
 
 
 class StoredTasks:
@@ -246,3 +257,60 @@ def _document(columns: Row) -> dict[str, Any]:
         elif name.endswith("_at"):
             document[name] = format_instant(_EPOCH + timedelta(microseconds=value))
     return document
+
+
+@dataclass(frozen=True)
+class OrbitTables:
+    connection: BaseDatabaseWrapper
+    prefix: str
+
+    def rows(self, sql: str, *params: str) -> list[Row]:
+        """Run a query in which `{orbit}` precedes each table's name."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(sql.format(orbit=self.prefix.replace("%", "%%")), params)
+            names = [column[0] for column in cursor.description]
+            return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
+
+
+def orbit_tables() -> AbstractContextManager[OrbitTables]:
+    derived = derived_database()
+    open_tables = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}[derived.vendor]
+    return open_tables(connections[derived.alias], derived.name)
+
+
+@contextmanager
+def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTables]:
+    """Use the project's connection, unless its transaction reads from a snapshot, which may be out of date."""
+    tables = OrbitTables(project, f"{schema}.")
+    if project.get_autocommit():
+        yield tables
+    elif tables.rows("SHOW transaction_isolation") == [{"transaction_isolation": "read committed"}]:
+        with transaction.atomic(using=project.alias):
+            yield tables
+            project.set_rollback(True)  # Rolling back to the savepoint releases the locks on the tables.
+    else:
+        # The second connection bypasses the pool, whose connections may all belong to requests that want a second one.
+        with _second_connection(project, OPTIONS={**project.settings_dict["OPTIONS"], "pool": False}) as connection:
+            yield OrbitTables(connection, tables.prefix)
+
+
+@contextmanager
+def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]:
+    project_options = project.settings_dict["OPTIONS"]
+    options = project_options | _MYSQL_OPTIONS
+    has_needed_options = all(project_options.get(name, value) == value for name, value in _MYSQL_OPTIONS.items())
+    # A transaction would keep metadata locks on Orbit's tables until it ends, which would block a migration.
+    can_share = project.get_autocommit() and has_needed_options
+    with nullcontext(project) if can_share else _second_connection(project, OPTIONS=options) as connection:
+        yield OrbitTables(connection, f"{project.ops.quote_name(database)}.")
+
+
+@contextmanager
+def _sqlite(project: BaseDatabaseWrapper, path: str) -> Iterator[OrbitTables]:
+    uri = f"{Path(path).as_uri()}?mode=ro"  # This mode does not create a missing file.
+    with _second_connection(project, NAME=uri, OPTIONS={}) as connection:
+        yield OrbitTables(connection, "")
+
+
+def _second_connection(project: BaseDatabaseWrapper, **changes: object) -> closing[BaseDatabaseWrapper]:
+    return closing(type(project)({**project.settings_dict, "AUTOCOMMIT": True, **changes}, project.alias))

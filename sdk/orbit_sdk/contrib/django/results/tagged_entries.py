@@ -10,13 +10,13 @@ from django.db.models import Q
 
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
-from orbit_sdk.contrib.django.outbox.tags import entries_with_tag
-from orbit_sdk.contrib.django.outbox.unsent_tagged import CURRENT, REFUSED_OR_SUPERSEDED, UnsentEntries
+from orbit_sdk.contrib.django.outbox.indexes import entries_with_tag
+from orbit_sdk.contrib.django.outbox.tag_cancels import CURRENT, REFUSED_OR_SUPERSEDED, UnsentEntries
 from orbit_sdk.contrib.django.results.building import project_time, reference_in
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
+from orbit_sdk.tasks.reading import FoundTask, TagSearch
 
 
 def is_waiting(entry: OutboxEntry) -> bool:

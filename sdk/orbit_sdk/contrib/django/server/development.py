@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.server.connection import (
     development_credentials,
     development_folder,
 )
-from orbit_sdk.contrib.django.server.environment import (
+from orbit_sdk.contrib.django.server.installed import (
     inherited_environment,
     installer_environment,
     isolated_environment,

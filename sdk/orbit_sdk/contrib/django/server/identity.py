@@ -7,19 +7,22 @@ restored backups can repeat work, so they are refused too. The project *adopts* 
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import closing
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.models import QuerySet
+from django.db.utils import ConnectionHandler
 
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.server.connection import DATABASE_FILE, development_folder
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
-from orbit_sdk.contrib.django.server.development_tasks import left_in_development
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.states import ENDS
 from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
@@ -219,3 +222,23 @@ def _databases() -> QuerySet[NodeDatabase]:
 
 def _not_ready(error: DatabaseError) -> ConfigError:
     return ConfigError(f"the project's database is not ready ({error}); run `manage.py migrate`")
+
+
+def left_in_development() -> set[str]:
+    path = development_folder().absolute() / DATABASE_FILE
+    if not path.exists():
+        return set()
+    read_only = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{path.as_uri()}?mode=ro"}
+    try:
+        # A separate handler opens a database that is not in the project's DATABASES.
+        with closing(ConnectionHandler({"default": read_only})["default"]) as store, store.cursor() as cursor:
+            cursor.execute("SELECT task_id, state FROM orbit_task")
+            states: dict[str, str] = dict(cursor.fetchall())
+    except DatabaseError as error:
+        _log.warning("the development server's tasks cannot be read from %s: %s", path, error)
+        return set()
+    unfinished = sum(state not in ENDS for state in states.values())
+    if unfinished:
+        advice = "Enqueue those that you need again, and delete that folder"
+        _log.warning("%s has unfinished tasks (%d), which NODE does not run. %s", path.parent, unfinished, advice)
+    return set(states)

@@ -1,22 +1,26 @@
-"""Reads and validates `OPTIONS["NODE"]`.
+"""Reads and validates `OPTIONS["NODE"]`, derives the server's secrets, and hides them from Django's error reports.
 
 Each process derives the server's secrets from the project's secret key, so no credential has to be distributed.
+
+None of Django's rules for hiding settings matches `DATABASE_URL`. A `Secret` in its place works with any exception
+reporter filter.
 """
 
 import hmac
 import ipaddress
 import os
 import re
-from collections.abc import Mapping
+import sys
+from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from django.conf import settings
+from django.core.signals import request_started
 from django.utils.encoding import force_bytes
 
-from orbit_sdk.contrib.django.server.secret_settings import hide_secrets
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
@@ -36,6 +40,8 @@ _RESERVED_SETTINGS = {
 }
 _BIND = re.compile(r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]{1,5})")
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+
+_SECRET_SUFFIXES = ("_URL", "_KEY", "_KEYS", "_TOKEN", "_OUTBOXES")
 
 
 @dataclass(frozen=True)
@@ -247,3 +253,68 @@ def _server_settings(given: object) -> dict[str, str]:
             raise ConfigError(f'NODE["SETTINGS"]["{name}"] must be a string, an integer or a boolean')
         texts[name] = Secret(int(value) if isinstance(value, bool) else value)
     return texts
+
+
+def hide_secret_settings() -> None:
+    """Hide the secrets in TASKS, and the settings and environment variables that they were taken from."""
+    tasks = getattr(settings, "TASKS", None)
+    backends = tasks.values() if isinstance(tasks, Mapping) else ()
+    secrets: list[Secret] = []
+    for backend in backends:
+        if isinstance(backend, Mapping):
+            secrets += hide_secrets(backend.get("OPTIONS"))
+    _hide_in_other_settings(secrets)
+    _hide_in_requests(secrets)
+
+
+def _hide_in_other_settings(secrets: list[Secret]) -> None:
+    module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
+    module_settings = vars(module) if module else {}
+    for name, value in module_settings.items():
+        if name.isupper() and _contains(value, secrets) and getattr(settings, name, None) == value:
+            setattr(settings, name, Secret(value))
+
+
+def _hide_in_requests(secrets: list[Secret]) -> None:
+    variables = [
+        name
+        for name, value in os.environ.items()
+        if _contains(value, secrets) or (name.startswith("ORBIT_") and _is_secret(name, value))
+    ]
+
+    def hide_variables(environ: MutableMapping[str, object] | None = None, **kwargs: object) -> None:
+        """Hide the variables in `request.META`, into which `runserver` and other servers copy the environment."""
+        for name in variables:
+            if environ is not None and isinstance(environ.get(name), str):
+                environ[name] = Secret(environ[name])
+
+    if variables:
+        request_started.connect(hide_variables, weak=False, dispatch_uid=__name__)
+
+
+def hide_secrets(options: object) -> list[Secret]:
+    """Hide the secrets in a backend's OPTIONS, which may be invalid, and return them."""
+    if not isinstance(options, MutableMapping):
+        return []
+    return [secret for name in ("NODE", "URL", "LOGIN_KEY") if name in options for secret in _hide(options, name)]
+
+
+def _hide(container: MutableMapping[object, object], name: object) -> list[Secret]:
+    value = container[name]
+    if isinstance(value, Mapping):
+        members = value if isinstance(value, MutableMapping) else dict(value)
+        container[name] = members
+        return [secret for member in list(members) for secret in _hide(members, member)]
+    if isinstance(value, str) and _is_secret(str(name), value):
+        secret = container[name] = Secret(value)
+        return [secret]
+    return []
+
+
+def _is_secret(name: str, value: str) -> bool:
+    return "@" in value or (bool(value) and name.endswith(_SECRET_SUFFIXES))
+
+
+def _contains(value: object, secrets: list[Secret]) -> bool:
+    # `isinstance` would evaluate a lazy setting.
+    return type(value) is str and any(secret in value for secret in secrets)

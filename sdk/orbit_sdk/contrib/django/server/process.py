@@ -26,7 +26,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any, Self
 
-from orbit_sdk.contrib.django.server.progress import MigrationProgress
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
@@ -41,6 +40,8 @@ STOP_SECONDS_MAX = 45.0
 OUTPUT_SECONDS_MAX = 10.0
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
 LOAD_SECONDS_MAX = 300.0  # until the first heartbeat, which follows the child's imports and precedes its migrations
+
+INTERVAL_SECONDS = 2.0
 
 
 class NodeDidNotStart(ConfigError):
@@ -280,3 +281,26 @@ def listen(host: str, ports: Iterable[int]) -> socket.socket:
                 raise ConfigError(f"the node cannot listen on {host}, port {port}: {error.strerror}") from None
             ports_in_use.append(str(port))
     raise ConfigError(f"the node cannot listen on {host}: these ports are in use: {', '.join(ports_in_use)}")
+
+
+class MigrationProgress:
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self._unreported = ""
+        self._quiet_until = 0.0
+
+    def follow(self, line: str) -> None:
+        """Take one line from the server, and report the current migration if that is due.
+
+        Pass the server's heartbeat lines too, because they trigger a report that was held back.
+        """
+        match line.split():
+            case ["migrating", number, total, name]:
+                self._unreported = f"migrating Orbit's database: {number} of {total} ({name})"
+            case ["migrated", total]:
+                self._unreported = ""
+                self._report(f"migrated Orbit's database: {total} of {total}")
+        if self._unreported and time.monotonic() >= self._quiet_until:
+            self._report(self._unreported)
+            self._unreported = ""
+            self._quiet_until = time.monotonic() + INTERVAL_SECONDS

@@ -11,7 +11,7 @@ import httpx2
 from django.core.exceptions import BadRequest
 from django.utils.translation import gettext as _
 
-from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.client.transport import proxy_for
 from orbit_sdk.contract.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Refusal, Request, sign
 from orbit_sdk.contract.version import USER_AGENT
 from orbit_sdk.contrib.django.destinations import orbit_backends

@@ -19,7 +19,7 @@ from orbit_sdk.contract.outbox.statements import by_index
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
+from orbit_sdk.contrib.django.results.stored_tasks import orbit_tables
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError

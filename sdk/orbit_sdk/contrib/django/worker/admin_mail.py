@@ -2,6 +2,8 @@
 
 The server decides when an alert is due, but only the project can send mail. The server gives each alert to the one
 worker that claims it, and offers it again unless that worker confirms it.
+
+Like every alert, that about refusals has no arguments, keys or error messages.
 """
 
 import logging
@@ -9,6 +11,8 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import NamedTuple
 
 from django.conf import settings
 from django.core.mail import mail_admins
@@ -17,12 +21,14 @@ from django.db import connections
 from orbit_sdk.client.answers import any_object
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.entries import database, decode_request, resendable
 from orbit_sdk.contrib.django.server import links
 from orbit_sdk.contrib.django.worker.polling import poll
-from orbit_sdk.contrib.django.worker.refusals import Refusals, find_refusals
 from orbit_sdk.encoding.names import Id
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, post
+from orbit_sdk.errors import InvalidRequest
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 60.0
@@ -152,3 +158,43 @@ class _Sender(threading.Thread):
 def _read_alerts(answer: Answer) -> tuple[_Alert, ...]:
     alerts: tuple[_Alert, ...] = answer.member("items", tuple[_Alert, ...])
     return alerts
+
+
+class Refusals(NamedTuple):
+    text: str
+    latest_at: datetime
+    has_entries: bool
+
+
+def find_refusals(destination: str) -> Refusals | None:
+    refused = {"state": OutboxState.REFUSED, "destination": destination}
+    commands = OutboxCommand.objects.using(database()).filter(**refused)
+    changes = commands.filter(action=OutboxCommand.Action.SCHEDULE)
+    commands = commands.exclude(action=OutboxCommand.Action.SCHEDULE)
+    entries = resendable(OutboxEntry.objects.using(database()).filter(destination=destination))
+    paragraphs, times = [], []
+    entry = entries.order_by("updated_at").last()
+    if entry is not None:
+        paragraphs.append(f"Tasks: {entries.count()}\nLatest: {_handler_of(entry)} ({entry.error_code})")
+        times.append(entry.updated_at)
+    command = commands.order_by("next_attempt_at").last()  # For a refused command, this is the time of the refusal.
+    if command is not None:
+        latest = f"a {command.action.lower()} for the task {command.reference} ({command.error_code})"
+        paragraphs.append(f"Cancels and signals: {commands.count()}\nLatest: {latest}")
+        times.append(command.next_attempt_at)
+    change = changes.order_by("next_attempt_at").last()
+    if change is not None:
+        # The schedule's name begins with that of its task. The part after the colon often identifies a customer.
+        task_name = change.name.partition(":")[0]
+        paragraphs.append(f"Changes of schedules: {changes.count()}\nLatest: {task_name} ({change.error_code})")
+        times.append(change.next_attempt_at)
+    if not times:
+        return None
+    return Refusals("\n\n".join(paragraphs), max(times).astimezone(UTC), has_entries=entry is not None)
+
+
+def _handler_of(entry: OutboxEntry) -> str:
+    try:
+        return decode_request(entry.request).handler
+    except InvalidRequest:
+        return f"the unreadable entry {entry.pk}"

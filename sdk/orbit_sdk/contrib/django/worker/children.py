@@ -7,8 +7,7 @@ from typing import Any
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions, tenants
-from orbit_sdk.contrib.django.defining.arguments import types_of
-from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.defining.payloads import Call, types_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.worker.workflows.children import result_of_child, submission_of_child, within_tenant

@@ -20,10 +20,9 @@ from django.utils.module_loading import autodiscover_modules
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultStatus, task_backends
 from orbit_sdk.contrib.django.defining import signals, tenant_activation
-from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of, retry_on_applies_on_request
-from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload
+from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload, types_of
 from orbit_sdk.contrib.django.defining.task import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.contrib.django.results.building import class_path, running_result
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result

@@ -1,23 +1,46 @@
-"""The job that enqueues a project's follow-up tasks. Their idempotency keys prevent duplicates."""
+"""The job that enqueues the follow-up tasks of a project's Django tasks and App tasks.
 
+The tasks' idempotency keys prevent duplicates.
+"""
+
+import logging
 import threading
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
+from django.db import Error as DatabaseError
+
 from orbit_sdk.app import App
+from orbit_sdk.app import follow_ups as of_apps
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contract.endings import ENDINGS_MAX
+from orbit_sdk.contract.limits import ENDINGS_MAX
+from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining.followers import follow_up_of, task_signature
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload, types_of
+from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
+from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.contrib.django.defining.tenants import following
 from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
-from orbit_sdk.contrib.django.worker.followers import FollowUpEnqueuer
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
-from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher
-from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, OPTIONS
+from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
+from orbit_sdk.encoding.typed_writing import stored
+from orbit_sdk.errors import ApplicationFull, ConfigError, QueueFull
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, OPTIONS, Cause, follow_up_kwargs
+from orbit_sdk.tasks.tags import inherited
 
 IDLE_SECONDS = 1.0
+
+_log = logging.getLogger("orbit_sdk.settled")
 
 
 class FollowUps:
@@ -73,3 +96,80 @@ class FollowUps:
     def catch_up(self) -> None:
         while self.run_once() >= ENDINGS_MAX:
             pass
+
+
+class FollowUpEnqueuer:
+    """Enqueues the follow-up tasks of the backend `alias`, and of `apps`.
+
+    Without `has_relay`, an entry might never leave the outbox, so only an App with `outbox=True` stores any there.
+    """
+
+    def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:
+        self._client = client
+        self._alias = alias
+        self._apps = apps
+        self._has_relay = has_relay
+
+    def follow(self, cause: Cause) -> bool:
+        """Return False if this code lacks the task that has ended."""
+        if entries.find(entries.reference_of(cause.key)) is not None:
+            return True
+        with following(cause.key, cause.tags):
+            return any(self._follow_app_task(app, cause) for app in self._apps) or self._follow_django_task(cause)
+
+    def _follow_app_task(self, app: App, cause: Cause) -> bool:
+        submit = self._submit_or_store if self._has_relay or app.config.outbox else self._client.submit_task
+        return of_apps.follow(app, submit, cause, may_pass=(DatabaseError,))
+
+    def _submit_or_store(self, key: str, request: SubmitTask) -> None:
+        """If Orbit has no room, store the follow-up task in the outbox, so that it delays no later one."""
+        # A direct submission could overtake an earlier debounced call in the outbox, which would then replace it.
+        if request.debounce is not None:
+            self._store(key, request)
+            return
+        try:
+            self._client.submit_task(key, request)
+        except QueueFull, ApplicationFull:
+            self._store(key, request)
+
+    def _store(self, key: str, request: SubmitTask) -> None:
+        with suppress(entries.OutboxConflict):  # Another version of the code has just enqueued it.
+            entries.add(key, request, backend=self._alias)
+
+    def _follow_django_task(self, cause: Cause) -> bool:
+        task = declared_task(cause.handler)
+        if task is None:
+            return False
+        try:
+            follow_up = follow_up_of(task, cause.option, orbit_backend(self._alias))
+        except ConfigError as error:
+            _log.error("The %s task of task %s is skipped: %s", cause.option, cause.id, error)
+            return True
+        if follow_up is not None:
+            is_sensitive = bool(options_of(follow_up).sensitive)
+            with enqueueing(cause, follow_up.module_path, is_sensitive=is_sensitive, may_pass=(DatabaseError,)):
+                _enqueue(cause, task, follow_up)
+        return True
+
+
+def _enqueue(cause: Cause, task: DjangoTask, follow_up: OrbitTask) -> None:
+    call = read_payload(cause.payload)
+    if call is None:
+        _log.error("The %s task of task %s is skipped: its arguments are erased or invalid.", cause.option, cause.id)
+        return
+    # The arguments are built in their stored form, and then converted to the follow-up task's annotated types.
+    args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
+    result = cause.result
+    # The result's Decimals become plain numbers, unless the annotation declares them.
+    if not types_of(follow_up).declares_decimals_of(result, "result"):
+        result = decode(encode_text(result))
+    cause = cause._replace(id=call.reference or cause.id, result=stored(result, "result", decimals_are_json=False))
+    kwargs = follow_up_kwargs(cause, task_signature(task), task_signature(follow_up), args, kwargs)
+    args, kwargs = types_of(follow_up).readable_arguments(args, kwargs)
+    # `sensitive=None` keeps the task's own option, whereas False would turn it off.
+    follow_up = follow_up.using(key=cause.key, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
+    with (
+        unchecked_arguments(),
+        suppress(entries.OutboxConflict),  # Another version of the code has just enqueued it.
+    ):
+        follow_up.enqueue(*args, **kwargs)

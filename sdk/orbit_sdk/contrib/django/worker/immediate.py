@@ -19,9 +19,8 @@ from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import signals
-from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.defining.payloads import VERSION, Call
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, types_of
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
 from orbit_sdk.contrib.django.defining.tenants import current_scope

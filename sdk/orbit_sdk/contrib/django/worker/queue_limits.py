@@ -7,8 +7,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.contrib.django.defining.queue_limits import LIMIT_NAMES, Limits
 from orbit_sdk.errors import AlreadyExists, OrbitError, PermissionDenied, RevisionConflict
-from orbit_sdk.models.queues import Queue, StartRate
-from orbit_sdk.models.rates import rate_text
+from orbit_sdk.models.queues import Queue, StartRate, rate_text
 
 _log = logging.getLogger("orbit_sdk.tasks")
 

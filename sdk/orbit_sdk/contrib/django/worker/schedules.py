@@ -13,9 +13,8 @@ from orbit_sdk.app.schedules import app_schedules, declared_tasks
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import tenants
-from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, Call, read_payload
+from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, Call, read_payload, types_of
 from orbit_sdk.contrib.django.defining.submissions import submission_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -23,8 +22,7 @@ from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.schedule_refresh import DeclaredTask
-from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan, task_name_in_errors
+from orbit_sdk.tasks.schedules import DeclaredTask, ScheduleSync, TaskPlan, task_name_in_errors
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:

@@ -17,7 +17,7 @@ from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.celery.worker import synchronizer, runs
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.worker.databases import guard
 from tests.support.waiting import eventually

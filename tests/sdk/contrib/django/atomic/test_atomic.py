@@ -169,7 +169,7 @@ def test_the_function_has_the_projects_own_lock_timeout(monkeypatch, as_on_mysql
             cursor.execute("SELECT @@innodb_lock_wait_timeout" if connection.vendor == "mysql" else "SHOW lock_timeout")
             return cursor.fetchone()[0]
 
-    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.statements.LOCK_WAIT_SECONDS", 77)
+    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.records.LOCK_WAIT_SECONDS", 77)
     if as_on_mysql:
         monkeypatch.setattr(connection, "mysql_is_mariadb", False, raising=False)
     before = lock_timeout()

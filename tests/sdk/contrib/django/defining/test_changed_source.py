@@ -99,6 +99,6 @@ def test_switching_a_link_to_an_older_release_refuses_no_valid_call(orbit, app, 
     time.sleep(0.05)  # The file system's clock is coarse.
     current.unlink()
     current.symlink_to("older")
-    monkeypatch.setattr("orbit_sdk.tasks.wrappers._STARTED_AT", current.lstat().st_ctime)
+    monkeypatch.setattr("orbit_sdk.tasks.parameters._STARTED_AT", current.lstat().st_ctime)
 
     assert run(orbit, app, define(injecting(sync)).enqueue_many([([7], {})])) == [7]

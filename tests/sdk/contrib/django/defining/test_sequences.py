@@ -12,7 +12,7 @@ from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
-from orbit_sdk.tasks.batches import submit_many
+from orbit_sdk.tasks.calls import submit_many
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.sdk.backend import settings_of
 

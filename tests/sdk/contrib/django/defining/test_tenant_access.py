@@ -11,7 +11,7 @@ from django.db import transaction
 from django.tasks.signals import task_finished, task_started
 
 from orbit_sdk import App, Config, Done, Fail, NotDone, Unknown
-from orbit_sdk.contract.messages import NO_SUCH_TASK
+from orbit_sdk.contract.limits import NO_SUCH_TASK
 from orbit_sdk.contrib.django import OrbitBackend, task
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry

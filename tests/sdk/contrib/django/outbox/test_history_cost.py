@@ -10,8 +10,8 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import retry_all
 from orbit_sdk.contrib.django.server import identity
 from orbit_sdk.contrib.django.server.models import NodeDatabase
-from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
-from orbit_sdk.contrib.django.worker.refusals import find_refusals
+from orbit_sdk.contrib.django.worker.admin_mail import find_refusals
+from orbit_sdk.contrib.django.worker.failures import FailedEntries
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.sdk.relays import SUPERSEDED
 

@@ -23,7 +23,7 @@ from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import reference_of
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables
+from orbit_sdk.contrib.django.results.stored_tasks import OrbitTables
 from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.contrib.django.server.models import NodeAddress, NodeDatabase
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses

@@ -3,9 +3,8 @@
 import pytest
 from django.db import connection
 
-from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables
-from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
-from orbit_sdk.tasks.tag_search import TagSearch
+from orbit_sdk.contrib.django.results.stored_tasks import OrbitTables, StoredTasks
+from orbit_sdk.tasks.reading import TagSearch
 from tasks_app.models import Namespace
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.tasks_app import factories as f

@@ -13,9 +13,9 @@ from orbit_sdk.contrib.django import outbox, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, task_backends
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxTag
-from orbit_sdk.contrib.django.outbox import unsent_tagged
+from orbit_sdk.contrib.django.outbox import tag_cancels
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.contrib.django.results import call_order
+from orbit_sdk.contrib.django.results import finding
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app.models import TaskTag
 from tests.support.domain.query_costs import assert_not_more, work_of
@@ -148,7 +148,7 @@ def test_a_canceled_or_urgent_call_keeps_its_place_when_it_is_sent(orbit, packin
 
 
 def test_late_pages_list_each_overtaking_call_once(orbit, packing, monkeypatch):
-    monkeypatch.setattr(call_order, "REREAD_RESULTS_MAX", 1)
+    monkeypatch.setattr(finding, "REREAD_RESULTS_MAX", 1)
     newest = overtaking_calls(orbit, packing)
 
     for limit in (2, 3, 4):
@@ -167,7 +167,7 @@ def test_calls_with_keys_keep_their_order_in_a_batch(orbit):
 
 @pytest.mark.parametrize("others", [0, 12])
 def test_unsent_calls_are_found_and_canceled_behind_sent_ones(orbit, monkeypatch, others):
-    monkeypatch.setattr(unsent_tagged, "FIRST_ROWS", 2)
+    monkeypatch.setattr(tag_cancels, "FIRST_ROWS", 2)
     mine = task(follow, tags="me")
     held = mine.enqueue_many([((), {})] * 3)
     task(follow).enqueue_many([((), {})] * others)

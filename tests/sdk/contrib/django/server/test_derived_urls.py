@@ -6,7 +6,7 @@ import pytest
 
 from orbit_project.config.database_urls import parse_database_url
 from orbit_sdk.contrib.django.checks.node_checks import check_nodes
-from orbit_sdk.contrib.django.server import derived, derived_urls
+from orbit_sdk.contrib.django.server import derived
 from orbit_sdk.errors import ConfigError
 
 LOGIN = {"USER": "shop@eu", "PASSWORD": "p@ss/#?%+ ü"}
@@ -18,7 +18,7 @@ def use_database(monkeypatch):
         blank = dict.fromkeys(["USER", "PASSWORD", "HOST", "PORT"], "")
         values = {"ENGINE": f"django.db.backends.{backend}", "NAME": "shop", "OPTIONS": {}, **blank, **given}
         connection = SimpleNamespace(vendor=backend.removesuffix("3"), settings_dict=values)
-        for module in (derived, derived_urls):
+        for module in (derived, derived):
             monkeypatch.setattr(module, "connections", {"default": connection})
 
     monkeypatch.delenv("ORBIT_DATABASE_URL", raising=False)
@@ -26,7 +26,7 @@ def use_database(monkeypatch):
 
 
 def server_view():
-    return parse_database_url(derived_urls.derived_url())
+    return parse_database_url(derived.derived_url())
 
 
 def test_postgresql_keeps_how_to_connect_and_drops_the_projects_session(use_database):
@@ -38,7 +38,7 @@ def test_postgresql_keeps_how_to_connect_and_drops_the_projects_session(use_data
 
     assert (url.name, url.user, url.password) == ("shop", *LOGIN.values())
     assert url.option == kept | {"options": "endpoint=one", "host": "/run/postgresql", "port": "6432"}
-    assert "shop" not in repr(derived_urls.derived_url())
+    assert "shop" not in repr(derived.derived_url())
 
 
 def test_django_tenants_is_accepted_if_the_backend_that_it_wraps_is(use_database, settings):
@@ -104,4 +104,4 @@ def test_a_url_in_the_environment_is_not_silently_ignored(use_database, monkeypa
     monkeypatch.setenv("ORBIT_DATABASE_URL", "sqlite:///orbit.sqlite3")
 
     with pytest.raises(ConfigError, match="does not read the variable ORBIT_DATABASE_URL"):
-        derived_urls.derived_url()
+        derived.derived_url()

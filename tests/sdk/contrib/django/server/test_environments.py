@@ -29,8 +29,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.guard import _is_own
 from orbit_sdk.worker.supervision.reloading import run_reloading
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tenants.project_credentials import set_up_project
-from tasks_app.domain.tenants.project_outboxes import ProjectOutbox
+from tasks_app.domain.tenants.projects import ProjectOutbox, set_up_project
 from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Namespace
 from tests.support.databases import private_database

@@ -16,7 +16,7 @@ from orbit_sdk import AsyncOrbitClient, OrbitClient
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
-from orbit_sdk.worker.connecting.handshake import open_websocket
+from orbit_sdk.worker.connecting import open_websocket
 from tests.support.programs import program_source
 
 SECRET = "n0t-for-reports"

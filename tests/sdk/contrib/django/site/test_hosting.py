@@ -15,7 +15,7 @@ from django.test.utils import override_script_prefix
 from django.urls import get_script_prefix, get_urlconf, include, path, set_urlconf
 
 from orbit_project import settings as server
-from orbit_project.config.login_keys import LoginKey
+from orbit_project.config.setting_values import LoginKey
 from tasks_app.models import Application
 from tests.support.sdk.backend import settings_of
 

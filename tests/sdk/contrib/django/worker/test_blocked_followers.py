@@ -6,7 +6,7 @@ from django.test import override_settings
 
 from orbit_sdk import App, PermissionDenied, Unknown
 from orbit_sdk.app.follow_ups import AppFollowUps
-from orbit_sdk.contract.endings import ENDINGS_MAX
+from orbit_sdk.contract.limits import ENDINGS_MAX
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry

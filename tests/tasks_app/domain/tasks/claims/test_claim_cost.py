@@ -10,7 +10,7 @@ from django.db import connection
 
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.submission import registry
-from tasks_app.domain.core.sweeps import key_rechecks, sweeps
+from tasks_app.domain.core.sweeps import rechecks, sweeps
 from tasks_app.states import Lane, TaskState
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, plan_of, statements, work_of
 from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401
@@ -166,7 +166,7 @@ def test_a_recheck_of_a_key_with_many_waiters_is_a_few_seeks(tenant: Tenant):
     template = behind_a_busy_key(tenant)
     f.backlog(template, BACKLOG)
     f.execute("UPDATE orbit_resource_key SET recheck_at = 1")
-    loaded = work_of(key_rechecks.recheck_resource_keys)
+    loaded = work_of(rechecks.recheck_resource_keys)
     assert loaded < (60 if connection.vendor != "sqlite" else 10_000)
 
 

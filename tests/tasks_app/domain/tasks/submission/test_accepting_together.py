@@ -10,9 +10,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks_app.databases.transactions import transaction_deadline
-from tasks_app.domain.core.submission import batches, duplicates, submission
-from tasks_app.domain.core.submission.batches import ItemResult, Verdict
-from tasks_app.domain.core.submission.submission import Submission
+from tasks_app.domain.core.submission import duplicates, submission
+from tasks_app.domain.core.submission.submission import ItemResult, Submission, Verdict
 from tasks_app.errors import OrbitError
 from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.observability import telemetry
@@ -34,7 +33,7 @@ def submissions(tenant: Tenant, *keys: str) -> list[Submission]:
 
 
 def accept_all(tenant: Tenant, wanted: list[Submission]) -> list[ItemResult]:
-    return batches.accept_all(tenant.principal, wanted, is_over=lambda: False)
+    return submission.accept_all(tenant.principal, wanted, is_over=lambda: False)
 
 
 def verdict(result: ItemResult) -> str:
@@ -168,7 +167,7 @@ def test_an_outage_is_logged_once_and_a_bug_with_every_traceback(tenant: Tenant,
     def fail(*_):
         raise error
 
-    monkeypatch.setattr(batches, "accept_some", fail)
+    monkeypatch.setattr(submission, "accept_some", fail)
     monkeypatch.setattr(telemetry, "_logged_at", {})
     caplog.clear()
 
@@ -190,7 +189,7 @@ def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Ten
     ends_at = time.monotonic() + 4  # MySQL ends a lock wait up to a second late.
     with holding("orbit_idempotency_record", "idempotency_key = %s", [KEYS[2]]), transaction_deadline(ends_at):
         wanted = submissions(tenant, *KEYS[:4])
-        results = batches.accept_all(tenant.principal, wanted, is_over=lambda: time.monotonic() >= ends_at)
+        results = submission.accept_all(tenant.principal, wanted, is_over=lambda: time.monotonic() >= ends_at)
     assert verdicts(results) == ["NEW", "NEW", "UNKNOWN", "NOT_ATTEMPTED"]
 
 

@@ -11,14 +11,14 @@ from tasks_app.domain.controls import replays
 from tasks_app.domain.core.submission import submission
 from tasks_app.domain.retention import pacing
 from tasks_app.domain.upkeep import checks, row_checks
-from tasks_app.domain.workflows import descendants
+from tasks_app.domain.workflows import children
 from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst, Wait
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.debounce import Debounce, OpenGroup, due_at
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.submission_request import Debounce, OpenGroup, due_at
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import Action, Lane, TaskState
 from tests.support.domain.debounce import MINUTE, debounced, ready, successors
@@ -192,7 +192,7 @@ def test_a_parent_waits_for_the_last_of_its_own_burst(tenant: Tenant):
     _, last = debounced(tenant, **f.child_of(parent)), debounced(tenant, **f.child_of(parent))
     assert f.wait(parent, children=True).state is TaskState.SCHEDULED
     assert Wait.objects.get(task_id=f.id_of(parent)).child_id == last
-    assert descendants.count_unfinished(f.id_of(parent)).cancelable == 1
+    assert children.count_unfinished(f.id_of(parent)).cancelable == 1
 
 
 def test_a_credential_needs_only_the_right_to_submit_to_the_queue(tenant: Tenant):

@@ -6,7 +6,7 @@ import pytest
 
 from tasks_app.domain.core.submission import group_commit
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.debounce import Debounce
+from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.debounce import MINUTE, debounced, ready, successors

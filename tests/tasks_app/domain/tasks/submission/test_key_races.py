@@ -8,7 +8,7 @@ import pytest
 
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.controls import bulk_replay, replays
-from tasks_app.domain.core.submission import batches
+from tasks_app.domain.core.submission import submission
 from tasks_app.domain.plans.firing import trigger
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState
@@ -67,8 +67,8 @@ def test_one_key_for_different_queues_at_once_accepts_one_task(tenant: Tenant):
 def test_one_batch_sent_many_times_at_once_gets_the_same_receipts(tenant: Tenant):
     f.change_queue(tenant, max_unfinished=4)
     items = [f.submission_of(tenant, f"k{number}") for number in range(4)]
-    answers = at_once(partial(batches.accept_all, tenant.principal, items, is_over=lambda: False))
-    assert {item.verdict for answer in answers for item in answer} == {batches.Verdict.ACCEPTED}
+    answers = at_once(partial(submission.accept_all, tenant.principal, items, is_over=lambda: False))
+    assert {item.verdict for answer in answers for item in answer} == {submission.Verdict.ACCEPTED}
     assert len({tuple(item.receipt.task_id for item in answer) for answer in answers}) == 1
 
 

@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 
 from tasks_app import migrations
-from tasks_app.contract.endings import EndingKind
+from tasks_app.contract.limits import EndingKind
 from tasks_app.domain.core.ledger import watches
 from tasks_app.models import TaskTag
 from tasks_app.states import TaskState

@@ -12,12 +12,13 @@ from orbit_sdk.contract.stop_signals import exit_on_stop_signal
 from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import derived_database
-from orbit_sdk.contrib.django.server.installer import install_server, objection_to_python
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.package_source import (
     NoServerSource,
     find_server_source,
     given_server_source,
+    install_server,
+    objection_to_python,
     server_extras,
 )
 from orbit_sdk.errors import ConfigError

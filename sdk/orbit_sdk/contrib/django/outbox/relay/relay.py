@@ -1,9 +1,18 @@
-"""Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.contract.outbox.relay`, with pauses."""
+"""Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.contract.outbox.relay`, with pauses.
+
+`Turns` decides whether this relay or that of another instance sends the outbox. A wake-up cannot reach a holder on
+another machine. So a standby that receives a lone wake-up sends the outbox itself. It leaves a stream of entries to the
+holder.
+
+One relay on each machine has the socket for wake-ups. `Listener.close` leaves the socket to the others, until the next
+`Listener.wait`.
+"""
 
 import logging
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from datetime import datetime, timedelta
@@ -20,13 +29,12 @@ from orbit_sdk.contract.outbox.pruning import PRUNE_ENTRIES, Pruner
 from orbit_sdk.contract.outbox.relay import RoundResult as RoundResult
 from orbit_sdk.contract.outbox.relay import Rounds
 from orbit_sdk.contract.outbox.table import OutboxTable
+from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS, Listener
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, retry_all
-from orbit_sdk.contrib.django.outbox.relay.listening import Announcements
-from orbit_sdk.contrib.django.outbox.relay.pacing import Pacer
+from orbit_sdk.contrib.django.outbox.relay.listening import Announcements, Pacer
 from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
-from orbit_sdk.contrib.django.outbox.relay.turns import Turns
 from orbit_sdk.contrib.django.sharing.leases import Lease
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.errors import InvalidRequest, OrbitError
@@ -40,6 +48,10 @@ FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit reject
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby
 BOOKMARK_SECONDS = 1.0  # between two updates of the bookmark
+
+STREAM_WAKE_UPS = 5  # This many wake-ups within STREAM_SECONDS are a stream.
+STREAM_SECONDS = 1.0
+STANDBY_SECONDS = 0.5  # between two reads of the lease
 
 
 class ProjectTable(OutboxTable):
@@ -117,7 +129,7 @@ class Relay:
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         It receives nothing for a round in which Orbit could not be reached.
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
-        With `_lease`, the relay takes turns with those of other instances (see `turns.py`).
+        With `_lease`, the relay takes turns with those of other instances (see `relay.py`).
         """
         guard_connections()  # Database connections now recover from a failover.
         wake_ups = Announcements(self._entries.db, self._destination)
@@ -251,3 +263,75 @@ class Relay:
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent before a moment, and return how many."""
         return self._pruner.delete_older(before, limit)
+
+
+class Turns:
+    """Tells a relay when to send, and maintains its lease. A relay without a lease always sends."""
+
+    def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
+        self._lease = lease
+        self._wake_ups = wake_ups
+        # The latest wake-ups are a stream if even the oldest is recent.
+        self._woken_at = deque([-math.inf] * STREAM_WAKE_UPS, maxlen=STREAM_WAKE_UPS)
+
+    @property
+    def is_standby(self) -> bool:
+        return self._lease is not None and self._lease.is_standby
+
+    @property
+    def is_holder(self) -> bool:
+        return self._lease is not None and self._lease.is_held
+
+    @property
+    def seconds_until_renewal(self) -> float:
+        return math.inf if self._lease is None else self._lease.seconds_until_due
+
+    def is_shared(self) -> bool:
+        """Return whether the relays of several processes want the lease."""
+        return self._lease is not None and self._lease.is_shared
+
+    def wait_for_turn(self, stopping: threading.Event) -> bool:
+        """Return whether to send in this round. A standby pauses first."""
+        lease = self._lease
+        if lease is None or not lease.is_standby:
+            return True
+        seconds = min(STANDBY_SECONDS, lease.seconds_until_due)
+        if lease.is_on_this_machine:  # The holder runs here too, and should receive this machine's wake-ups.
+            self._wake_ups.close()
+            stopping.wait(seconds)
+        elif self._wait_for_lone_wake_up(seconds, stopping):
+            return True
+        if stopping.is_set():
+            return False
+        lease.refresh(at_once=True)  # This takes the lease if it is free or has expired.
+        return not lease.is_standby
+
+    def end_round(self, *, has_sent: bool) -> None:
+        """Renew the lease if that is due. Renewing after the round keeps that statement from delaying an entry."""
+        if self._lease is not None:
+            if has_sent:
+                self._lease.record_success()
+            self._lease.refresh()
+
+    def record_failure(self, error: Exception | None = None) -> None:
+        """Stop receiving wake-ups, and let another relay take the lease, because this one's round has failed."""
+        self._wake_ups.close()
+        if self._lease is not None:
+            self._lease.record_failure(error)
+
+    def close(self) -> None:
+        self._wake_ups.close()
+        if self._lease is not None:
+            self._lease.close()
+
+    def _wait_for_lone_wake_up(self, seconds: float, stopping: threading.Event) -> bool:
+        """Wait up to `seconds`, and return whether a wake-up arrived that is not part of a stream."""
+        ends_at = time.monotonic() + seconds
+        while self._wake_ups.wait(ends_at - time.monotonic(), stopping):
+            self._wake_ups.clear()
+            self._woken_at.append(time.monotonic())
+            is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
+            if not is_stream:
+                return True
+            stopping.wait(GATHER_SECONDS)  # Without a pause, each wake-up of the stream would cost a pass of this loop.
+        return False

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS
-from orbit_sdk.contrib.django.outbox.relay import pacing
-from orbit_sdk.contrib.django.outbox.relay.pacing import SATURATED_GATHER_SECONDS, Pacer
+from orbit_sdk.contrib.django.outbox.relay import listening
+from orbit_sdk.contrib.django.outbox.relay.listening import SATURATED_GATHER_SECONDS, Pacer
 
 INTERVAL = 1.0
 
@@ -40,7 +40,7 @@ class OneWakeUp:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    monkeypatch.setattr(pacing, "time", simulated := Clock())
+    monkeypatch.setattr(listening, "time", simulated := Clock())
     return simulated
 
 

@@ -1,1 +1,0 @@
-"""The upstream system that intents are sent to."""

@@ -1,1 +1,0 @@
-"""Identifies callers and throttles those that overload a node."""

@@ -1,0 +1,401 @@
+"""Keeps a worker connected: opens each WebSocket, and carries frames between it and the protocol.
+
+A connection is *established* once the server has sent `welcome`. The *writer* is the asyncio task that sends the
+protocol's frames whenever it is woken.
+
+`Link.run` ends when the server confirms a drain with `drained`. A draining worker without a connection stops as soon as
+leaving would lose no result.
+"""
+
+import asyncio
+import contextlib
+import http.client
+import json
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from websockets import exceptions
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidStatus
+from websockets.typing import Subprotocol
+
+from orbit_sdk.client.repeating import jittered
+from orbit_sdk.client.transport import host_header, proxy_errors, proxy_for
+from orbit_sdk.contract.limits import FRAME_BYTES_MAX
+from orbit_sdk.contract.version import MIN_SERVER_VERSION, USER_AGENT
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.redaction import HiddenFrames
+from orbit_sdk.encoding.wire import explain_path, explain_response, is_login_page
+from orbit_sdk.errors import ConnectionLost, OrbitError
+from orbit_sdk.worker.running.system.forks import detach_on_fork
+from orbit_sdk.worker.session.connection import ConnectionState
+from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.session.messages import ProtocolViolation
+from orbit_sdk.worker.session.protocol import State, WorkerProtocol
+
+SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
+RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
+# The server sends `drained` only once an abandoned attempt's lease has expired, so the wait is limited.
+DRAINED_SECONDS = 1.0
+HANDSHAKE_POLL_SECONDS = 0.2
+_NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, going away, and a restart.
+
+OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
+CLOSE_SECONDS = 2.0
+LOOKUP_SECONDS = 5.0
+VIOLATIONS_MAX = 3
+# Codes with three digits are HTTP statuses of the handshake, and those with four are WebSocket close codes.
+_CREDENTIAL_REFUSED = (401, 4401)
+_FORBIDDEN = (400, 403, 4403)
+PROTOCOL_ERROR = 4400
+_SESSION_TAKEN_OVER = 4409
+
+SUBPROTOCOL = Subprotocol("orbit.worker.v1")
+
+
+class Link:
+    """Connects and reconnects during one run of a worker. It belongs to the event loop that creates it."""
+
+    def __init__(
+        self,
+        protocol: WorkerProtocol,
+        connector: Connector,
+        *,
+        on_welcome: Callable[[], None],
+        on_frame: Callable[[], None],
+        on_writer_done: Callable[[asyncio.Task[None]], None],
+    ) -> None:
+        self._protocol = protocol
+        self._connector = connector
+        self._on_welcome = on_welcome
+        self._on_frame = on_frame
+        self._on_writer_done = on_writer_done
+        self._loop = asyncio.get_running_loop()
+        self._frames_due = asyncio.Event()
+        self._review_timer: asyncio.TimerHandle | None = None
+        self._exiting = asyncio.Event()
+        self._connection: ClientConnection | None = None
+        self._sending_since: float | None = None
+        self._awaits_drained = False
+
+    async def run(self) -> None:
+        """Stay connected until the worker has drained or `exit` is called. Raises WorkerRefused."""
+        failures = 0
+        while not self._exiting.is_set():
+            try:
+                await self._serve_connection()
+                failures = 0
+            except ConnectionFailure as failure:
+                failures = 1 if self._protocol.connection.is_established else failures + 1
+                self._connector.on_failure(failure)
+            finally:
+                self._protocol.disconnected()
+            if self._exiting.is_set() or (self._protocol.draining and self._protocol.idle):
+                return
+            if self._protocol.is_drained:
+                # Handlers that have lost their lease still run, but they need no connection.
+                await self._exiting.wait()
+                return
+            delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._exiting.wait(), delay)
+            if not self._exiting.is_set():
+                await self._connector.choose_node()
+
+    def wake_writer(self) -> None:
+        self._frames_due.set()
+
+    def reconnect(self) -> None:
+        if self._connection is None:
+            # A handshake with the outdated `hello` may be in progress. Wait for that connection, and then drop it.
+            self._loop.call_later(HANDSHAKE_POLL_SECONDS, self.reconnect)
+        else:
+            self._abort_connection()
+
+    def exit(self) -> None:
+        self._exiting.set()
+        self._frames_due.set()
+        self._loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
+
+    def exit_if_nothing_to_drain(self) -> None:
+        if self._protocol.draining and self._connection is None and self._protocol.idle:
+            self.exit()
+
+    def abort_if_dead(self, now: float) -> None:
+        cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
+        if self._connection is not None and (cannot_send or self._protocol.connection.is_silent(now)):
+            self._abort_connection()
+
+    def _abort_connection(self) -> None:
+        if self._connection is not None:
+            self._connection.transport.abort()
+
+    async def _serve_connection(self) -> None:
+        """Return after an intended close, and raise ConnectionFailure otherwise."""
+        websocket = await self._connector.open()
+        writer: asyncio.Task[None] | None = None
+        try:
+            await self._greet(websocket)
+            self._connection = websocket
+            writer = asyncio.ensure_future(self._write(websocket))
+            writer.add_done_callback(self._on_writer_done)
+            self._frames_due.set()
+            while True:
+                self._receive(await websocket.recv())
+                self._frames_due.set()
+        except ConnectionClosed as closed:
+            self._raise_unless_intended(closed)
+        except TimeoutError as error:
+            raise ConnectionFailure("timed out waiting for welcome") from error
+        except ProtocolViolation as violation:
+            raise ConnectionFailure(str(violation), PROTOCOL_ERROR) from violation
+        finally:
+            self._connection = None
+            if writer is not None:
+                writer.cancel()
+            with contextlib.suppress(ConnectionClosed):
+                await websocket.close()
+
+    async def _greet(self, websocket: ClientConnection) -> None:
+        hello = self._protocol.connected(elapsed())
+        await websocket.send(hello)
+        async with asyncio.timeout(OPEN_SECONDS):
+            while not self._protocol.connection.is_established:
+                self._receive(await websocket.recv())
+        self._connector.on_welcome()
+        self._on_welcome()
+
+    def _raise_unless_intended(self, closed: ConnectionClosed) -> None:
+        done = self._is_done()
+        close_frame = closed.rcvd
+        if close_frame is None:
+            if not done:
+                raise ConnectionFailure(str(closed.__cause__ or "closed without a close frame")) from closed
+        elif not done or close_frame.code not in _NORMAL_CLOSES:
+            reason = f"{close_frame.code} {close_frame.reason}".strip()
+            raise ConnectionFailure(reason, close_frame.code) from closed
+
+    def _receive(self, frame: str | bytes) -> None:
+        if not isinstance(frame, str):
+            raise ProtocolViolation("unexpected binary frame")
+        self._protocol.receive(frame, elapsed())
+        self._on_frame()
+
+    def _is_done(self) -> bool:
+        if self._exiting.is_set() or self._protocol.is_drained:
+            return True
+        is_server_stopping = self._protocol.connection.state is ConnectionState.NODE_DRAINING
+        return is_server_stopping and self._protocol.idle
+
+    async def _write(self, websocket: ClientConnection) -> None:
+        with contextlib.suppress(ConnectionClosed):
+            while True:
+                await self._frames_due.wait()
+                self._frames_due.clear()
+                for frame in self._protocol.frames(elapsed()):
+                    self._sending_since = elapsed()
+                    await websocket.send(frame)
+                self._sending_since = None
+                self._schedule_review()
+                if self._is_done():
+                    await websocket.close()
+                    return
+                self._limit_wait_for_drained()
+
+    def _limit_wait_for_drained(self) -> None:
+        is_drain_acknowledged = self._protocol.state is State.DRAIN_ACKNOWLEDGED
+        if is_drain_acknowledged and self._protocol.idle and not self._awaits_drained:
+            self._awaits_drained = True
+            self._loop.call_later(DRAINED_SECONDS, self.exit)
+
+    def _schedule_review(self) -> None:
+        """Wake the writer when the protocol next reviews its reserve, which it does not do during a backoff."""
+        review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
+        if self._review_timer is None and review_at < math.inf:
+            self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)
+
+    def _on_review_due(self) -> None:
+        self._review_timer = None
+        self._frames_due.set()
+
+
+class WorkerRefused(OrbitError):
+    """Orbit rejected this worker's credential, permissions, queues or protocol. Reconnecting would not help."""
+
+
+@dataclass(eq=False)
+class ConnectionFailure(Exception):
+    """A connection was refused or lost. `code` is Orbit's HTTP status for the handshake, or the close code."""
+
+    reason: str
+    code: int | None = None
+
+
+class Connector:
+    """Calls `on_credentials` when it changes to another server or token."""
+
+    def __init__(
+        self,
+        protocol: WorkerProtocol,
+        credentials: Credentials,
+        *,
+        find_nodes: Callable[[], Sequence[str]] | None,
+        on_credentials: Callable[[Credentials], None],
+        log_event: Callable[..., None],
+    ) -> None:
+        self._protocol = protocol
+        self.credentials = credentials
+        self._find_nodes = find_nodes
+        self._on_credentials = on_credentials
+        self._log_event = log_event
+        self._tried_urls: set[str] = set()
+        self._reachable = True  # False once an outage was logged, so that it is logged only once.
+        self._old_urls: set[str] = set()  # The servers that were logged as too old, since the last `welcome`.
+        self._violations = 0
+
+    async def open(self) -> ClientConnection:
+        self._tried_urls.add(self.credentials.url)
+        try:
+            return await open_websocket(self.credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
+        except InvalidStatus as refusal:
+            status = refusal.response.status_code
+            explanation = orbits_explanation(refusal)
+            if explanation is not None:
+                raise self._failure_from_orbit(status, explanation) from refusal
+            if status in _CREDENTIAL_REFUSED:  # A proxy may have replaced the body of Orbit's response.
+                self._renew_credential()
+            raise self._failure_from_elsewhere(refusal) from refusal
+        except (OSError, EOFError, TimeoutError, InvalidHandshake) as error:
+            raise ConnectionFailure(str(error) or type(error).__name__) from error
+
+    def _failure_from_orbit(self, status: int, explanation: str) -> ConnectionFailure:
+        if status == http.client.NOT_FOUND:
+            mistake = explain_path(self.credentials.url)
+            if mistake:
+                explanation += f": {mistake}"
+        return ConnectionFailure(f"HTTP {status}: {explanation}", status)
+
+    def _failure_from_elsewhere(self, refusal: InvalidStatus) -> ConnectionFailure:
+        # A refusal that is not Orbit's gets no code, so the worker keeps trying.
+        status = refusal.response.status_code
+        headers = {name.lower(): value for name, value in refusal.response.headers.raw_items()}
+        mistake = explain_response(self.credentials.url, status, headers)
+        if mistake:
+            return ConnectionFailure(f"HTTP {status}: {mistake}")
+        return ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy")
+
+    def on_welcome(self) -> None:
+        self._reachable = True
+        self._tried_urls.clear()
+        self._old_urls.clear()
+
+    def on_failure(self, failure: ConnectionFailure) -> None:
+        """Raises WorkerRefused if reconnecting cannot help."""
+        if self._protocol.connection.is_server_too_old:
+            self._log_old_server()  # The worker keeps trying, so that it starts after the server's upgrade.
+            return
+        code = failure.code
+        was_established = self._protocol.connection.is_established
+        if code in _CREDENTIAL_REFUSED:
+            has_new_token = self._renew_credential()
+            if not has_new_token:
+                raise self._refused(failure, "the credential is invalid or no longer valid")
+        elif code in _FORBIDDEN:
+            raise self._refused(failure, failure.reason)
+        elif code == PROTOCOL_ERROR:
+            self._violations += 1
+            if self._violations >= VIOLATIONS_MAX:
+                raise self._refused(failure, failure.reason)
+        elif code == _SESSION_TAKEN_OVER:
+            # Another connection has the session now, so the next `hello` asks for a new one.
+            self._protocol.session_id = None
+        if code != PROTOCOL_ERROR:
+            self._violations = 0
+        if was_established:
+            self._log_event("disconnected", reason=failure.reason, running=self._protocol.slots.running)
+        elif self._reachable:
+            self._reachable = False
+            self._log_event("unreachable", url=self.credentials.url, reason=failure.reason)
+
+    def _log_old_server(self) -> None:
+        url = self.credentials.url
+        if url not in self._old_urls:
+            self._old_urls.add(url)
+            self._log_event("node_too_old", url=url, version=MIN_SERVER_VERSION)
+
+    async def choose_node(self) -> None:
+        """Try the listed servers in turn, because one that was killed stays listed for a while."""
+        if self._find_nodes is None:
+            return
+        try:
+            urls = await asyncio.wait_for(asyncio.to_thread(self._find_nodes), LOOKUP_SECONDS)
+        except (ConnectionLost, TimeoutError) as error:
+            if self._reachable:
+                reason = str(error) or "the search for a node timed out"
+                self._log_event("node_not_found", reason=reason, url=self.credentials.url)
+            return
+        if self._tried_urls.issuperset(urls):
+            self._tried_urls.clear()
+        untried = [url for url in urls if url not in self._tried_urls]
+        if untried and self.credentials.url not in untried:
+            self._log_event("node_changed", url=untried[0])
+            self._use(replace(self.credentials, url=untried[0]))
+
+    def _renew_credential(self) -> bool:
+        fresh = self.credentials.read_again()
+        if fresh.token == self.credentials.token:
+            return False
+        self._log_event("credential_renewed", path=str(fresh.path))
+        self._use(fresh)
+        return True
+
+    def _use(self, credentials: Credentials) -> None:
+        self.credentials = credentials
+        self._on_credentials(credentials)
+
+    def _refused(self, failure: ConnectionFailure, reason: str) -> WorkerRefused:
+        self._log_event("refused", reason=reason)
+        detail = "" if reason == failure.reason else f" ({failure.reason})"
+        return WorkerRefused(f"{self.credentials.url} refuses this worker: {reason}{detail}")
+
+
+async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
+    proxy = proxy_for(credentials.url) if credentials.use_proxy else None
+    # The library's stack frames contain the token.
+    with proxy_errors(credentials.url), HiddenFrames():
+        websocket = await _Connect(
+            credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
+            subprotocols=[SUBPROTOCOL],
+            additional_headers={"Authorization": f"Bearer {credentials.token}", **host_header(credentials.url)},
+            user_agent_header=USER_AGENT,
+            compression=None,
+            open_timeout=open_seconds,
+            close_timeout=close_seconds,
+            ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
+            max_size=FRAME_BYTES_MAX,
+            max_queue=1024,
+            proxy=proxy,  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
+        )
+    detach_on_fork(websocket.transport.get_extra_info("socket"))
+    return websocket
+
+
+def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
+    """Return None if the response is not Orbit's, but for example a proxy's."""
+    try:
+        envelope = json.loads(refusal.response.body or b"")
+        return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None
+    except ValueError, KeyError, TypeError:
+        return None
+
+
+class _Connect(connect):
+    def process_redirect(self, exc: Exception) -> Exception | str:
+        """Return the URL to follow, or `exc` to refuse a redirect that is invalid or leads to a login page."""
+        try:
+            target = super().process_redirect(exc)
+        except exceptions.InvalidURI, LookupError, ValueError:
+            return exc
+        return target if isinstance(target, str) and not is_login_page(target) else exc

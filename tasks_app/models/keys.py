@@ -1,0 +1,197 @@
+"""Models of the keys that merge, order and label tasks (docs/internals/decisions/keys.md)."""
+
+from django.db import models
+from django.db.models import F, Q
+
+from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField
+from tasks_app.models.constraints import at_least, check, not_empty, only_when
+
+
+class UniqueKey(models.Model):
+    """The newest task of one queue, handler and unique key. Its row lock serializes submissions with that key."""
+
+    key_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of queue, handler and key")
+    task_id = IdField(null=True, db_comment="the newest task; the key is free once it has ended")
+
+    class Meta:
+        db_table = "orbit_unique_key"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.key_id
+
+
+class JoinedCall(models.Model):
+    """Maps the reference of a submission to the existing task that it joined through a unique key."""
+
+    call_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
+    namespace_id = IdField(db_comment="the task's namespace")
+    reference = IdField(db_comment="the first 32 hex digits of the idempotency key's SHA-256")
+    task_id = IdField(db_comment="the task that it joined")
+
+    class Meta:
+        db_table = "orbit_joined_call"
+        default_permissions = ()
+        indexes = [models.Index(fields=["reference", "namespace_id"], name="joined_call_by_reference")]
+
+    def __str__(self) -> str:
+        return self.call_id
+
+
+class Burst(models.Model):
+    """The newest task of one queue, handler and debounce key. Its row lock serializes their submissions."""
+
+    burst_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of queue, handler and key")
+    task_id = IdField(db_comment="the newest task; the burst is over once that task has started or ended")
+    began_at = InstantField(db_comment="when the first task of the burst was accepted")
+    outbox_id = IdField(null=True, db_comment="the outbox of the latest call that came from one")
+    outbox_position = models.BigIntegerField(null=True, db_comment="the position of that call in its outbox")
+    written_at = InstantField(null=True, db_comment="when that call was written, by its project's clock")
+
+    class Meta:
+        db_table = "orbit_burst"
+        indexes = [models.Index(fields=["task_id"], name="burst_by_task")]
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.burst_id
+
+
+class SchedulePosition(models.Model):
+    """The latest change of one schedule from one outbox. It outlasts the plan, so that a deletion stays in force."""
+
+    schedule_id = IdField(primary_key=True, db_comment="a hash of the namespace, the outbox and the schedule")
+    outbox_id = IdField(db_comment="the outbox of the change")
+    outbox_position = models.BigIntegerField(db_comment="the position of the change in its outbox")
+    written_at = InstantField(db_comment="when the change was written, by its project's clock")
+    updated_at = InstantField(db_comment="when a change last arrived")
+
+    class Meta:
+        db_table = "orbit_schedule_position"
+        default_permissions = ()
+        constraints = [
+            models.CheckConstraint(name="schedule_position_not_negative", condition=models.Q(outbox_position__gte=0))
+        ]
+
+    def __str__(self) -> str:
+        return self.schedule_id
+
+
+class Merge(models.Model):
+    """Names the task that does the work of several calls. It exists only once a second call has arrived."""
+
+    merge_id = IdField(primary_key=True, db_comment="the task of the first call")
+    task_id = IdField(db_comment="the task that does the work; a debounced call replaces it")
+
+    class Meta:
+        db_table = "orbit_merge"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.merge_id
+
+
+class MergedCall(models.Model):
+    """One call of a merge. A call has a row without a tag, and a further row for each of its tags."""
+
+    row_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
+    merge_id = IdField(db_comment="the merge")
+    namespace_id = IdField(db_comment="the task's namespace")
+    call_id = IdField(db_comment="the task that the call created, or the reference of a call that joined a task")
+    tag = ExactTextField(max_length=128, null=True, db_comment="one of the call's tags")
+    is_withdrawn = models.BooleanField(db_default=False, db_comment="a cancel has reached the call")
+
+    class Meta:
+        db_table = "orbit_merged_call"
+        default_permissions = ()
+        indexes = [
+            models.Index(fields=["merge_id", "is_withdrawn"], name="call_of_merge"),
+            models.Index(fields=["call_id"], name="merged_call_by_id"),
+            models.Index(fields=["namespace_id", "tag"], name="merged_call_with_tag"),
+        ]
+
+    def __str__(self) -> str:
+        return self.call_id
+
+
+class TaskSequence(models.Model):
+    """The tasks with one sequence key, which run in order. Its row lock protects their `SequencePlace` rows."""
+
+    sequence_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of namespace and key")
+    namespace_id = IdField(db_comment="the namespace of its tasks")
+    sequence_key = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
+    head_id = IdField(db_comment="the first task in the sequence")
+    head_position = models.BigIntegerField(db_comment="the position of the first task")
+    last_position = models.BigIntegerField(db_comment="the highest position assigned")
+    halted_at = InstantField(null=True, db_comment="when a dead letter at its head halted it")
+    recheck_at = InstantField(null=True, db_comment="set if the first task may still need to be made ready")
+
+    class Meta:
+        db_table = "orbit_sequence"
+        default_permissions = ()
+        indexes = [
+            models.Index(fields=["halted_at"], name="sequence_halted"),
+            models.Index(fields=["recheck_at"], name="sequence_to_recheck"),
+        ]
+        constraints = [
+            not_empty("sequence_key_not_empty", "sequence_key"),
+            at_least("sequence_head_position_positive", "head_position", 1),
+            # A new row has no head until its transaction gives out the first position.
+            check(
+                "sequence_head_not_after_last",
+                Q(head_position__lte=F("last_position")) | Q(head_id="", head_position=F("last_position") + 1),
+            ),
+            only_when("sequence_halted_only_with_head", "halted_at", condition=~Q(head_id="")),
+        ]
+
+    def __str__(self) -> str:
+        return self.sequence_key
+
+
+class SequencePlace(models.Model):
+    """The position in a sequence of an unfinished task, or of a dead letter that halts the sequence."""
+
+    task_id = IdField(primary_key=True, db_comment="the task's ID")
+    sequence_id = IdField(db_comment="the sequence that the task is in")
+    position = models.BigIntegerField(db_comment="increases in the order in which tasks were accepted")
+    due_at = InstantField(null=True, db_comment="the end of the task's own delay; NULL: it has none")
+
+    class Meta:
+        db_table = "orbit_sequence_place"
+        default_permissions = ()
+        indexes = [models.Index(fields=["sequence_id", "position"], name="place_in_sequence")]
+        constraints = [at_least("place_position_positive", "position", 1)]
+
+    def __str__(self) -> str:
+        return self.task_id
+
+
+class TaskTag(models.Model):
+    """One tag of one task, for finding the task. To show a task's tags, read `decode_tags(task.tags)`.
+
+    `handler_ref` and `final_state` are copies from the task, so that an index alone can filter a tag's tasks by them.
+    """
+
+    pk = models.CompositePrimaryKey("task_id", "tag")
+    namespace_id = IdField(db_comment="the task's namespace")
+    tag = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
+    task_id = IdField(db_comment="the task that has the tag")
+    handler_ref = models.BigIntegerField(db_default=0, db_comment="the task's handler; 0: not recorded yet")
+    final_state = AsciiField(
+        max_length=9, db_default="", db_comment="the state in which the task ended; empty: not recorded yet"
+    )
+
+    class Meta:
+        db_table = "orbit_task_tag"
+        default_permissions = ()
+        indexes = [
+            models.Index(fields=["namespace_id", "tag", "task_id"], name="task_with_tag"),
+            models.Index(fields=["final_state", "namespace_id", "tag", "task_id"], name="tag_by_state"),
+            models.Index(
+                fields=["handler_ref", "final_state", "namespace_id", "tag", "task_id"], name="tag_by_handler"
+            ),
+        ]
+        constraints = [not_empty("task_tag_not_empty", "tag")]
+
+    def __str__(self) -> str:
+        return self.tag

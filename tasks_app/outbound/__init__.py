@@ -1,1 +1,0 @@
-"""HTTP requests that Orbit sends to other systems."""

@@ -77,7 +77,7 @@ deploy-test: env
 	@.venv/bin/python -m tools.fresh_debian $(ARGS)
 
 torture: env
-	@.venv/bin/python -m tests.faults.torture $(ARGS)
+	@.venv/bin/python -m tests.system.faults.torture $(ARGS)
 
 compare: env
 	@.venv/bin/python -m bench.compare $(ARGS)

@@ -33,7 +33,7 @@ LOG = LOGS / "dist.txt"
 SHOP_LOG = LOGS / "dist-shop.txt"
 WAYS = ("wheels", "git")
 TEMPLATE_VARIABLE = "ORBIT_TEST_COOKIECUTTER"  # the absolute path of a clone, to use in place of GitHub
-BROWSER_TEST = "tests/browser/dist_cookiecutter.py::test_a_user_logs_in_once_and_replays_a_failed_task"
+BROWSER_TEST = "tests/system/browser/dist_cookiecutter.py::test_a_user_logs_in_once_and_replays_a_failed_task"
 FIRST_TASK_SECONDS_MAX = 1200  # includes installing the server
 KEPT_VARIABLES = {
     *("HOME", "LANG", "LC_ALL", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "NETRC"),

@@ -17,7 +17,7 @@ from tests.support.fixtures import copy_schema
 from tests.support.sdk.node_project import SECONDS, project_on
 from tests.support.server import ROOT, free_port
 
-# These lines start a program that uses neither Django nor Orbit. tests/test_webhook_receiver.py runs it.
+# These lines start a program that uses neither Django nor Orbit. tests/system/test_webhook_receiver.py runs it.
 NOT_RUN = ("export WEBHOOK_SECRET=", "python3 examples/webhook_receiver.py")
 # 1.10.0 expects an App to refuse options that it now has. Its example of a workaround must still run.
 WITHOUT_REFUSALS = "checks.check_refused_options = lambda page: page.run('submit_task(')"

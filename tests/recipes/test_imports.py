@@ -1,4 +1,4 @@
-"""Runs `examples/recipes/imports`. `tests/browser/test_recipes.py` covers its page, its cancel and its replay."""
+"""Runs `examples/recipes/imports`. `tests/system/browser/test_recipes.py` covers its page, cancel and replay."""
 
 import re
 from concurrent.futures import ThreadPoolExecutor

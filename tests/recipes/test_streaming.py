@@ -1,4 +1,4 @@
-"""The recipe that streams text to a browser. `tests/browser` runs its script."""
+"""The recipe that streams text to a browser. `tests/system/browser` runs its script."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -11,9 +11,9 @@ from django.utils import timezone
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from tasks_app.models import Plan
-from tests.orbit_project.test_outbox_order import call, task_of
 from tests.releases.deployment import Programs, checkout_of
 from tests.support.sdk.relays import client_of
+from tests.system.outbox.test_outbox_order import call, task_of
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.slow, pytest.mark.each_engine]

@@ -19,25 +19,35 @@ OPENING_DATABASES = frozenset({"db", "transactional_db", "django_db_setup", "_dj
 ABOVE_THE_DOMAIN = tuple(
     f"tests/{path}"
     for path in (
-        *("admin/", "browser/", "lifecycle_app/api/", "lifecycle_app/test_admin.py", "orbit_project/", "sdk/"),
-        *("tasks_app/api/", "tasks_app/management/"),
+        *("lifecycle_app/api/", "lifecycle_app/test_admin.py", "orbit_project/", "sdk/"),
+        *("tasks_app/admin/", "tasks_app/api/", "tasks_app/management/"),
+        *("system/browser/", "system/outbox/", "system/sdk/", "system/test_large_cancels.py", "system/test_nul.py"),
     )
 )
-COMBINATIONS = "tests/combinations/test_combinations_model.py"
+COMBINATIONS = "tests/system/combinations/test_combinations_model.py"
 # The slow tests that CI runs on each of their engines.
 SLOW_IN_CI_ON_EACH_ENGINE = (
-    "tests/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
+    "tests/system/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
     "tests/releases/test_upgrades.py",
     *(f"{COMBINATIONS}::test_combined_features_keep_the_rules[{seed}]" for seed in (22, 32, 34)),
 )
 # The slow tests that CI runs on their main engine, unless they have the marker `beyond_ci`.
 SLOW_IN_CI = (
-    *(f"tests/faults/test_{name}.py" for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")),
-    *(f"tests/sdk/real/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
-    *(f"tests/sdk/real/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
+    *(
+        f"tests/system/faults/test_{name}.py"
+        for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")
+    ),
+    *(f"tests/system/sdk/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
+    *(f"tests/system/sdk/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
     *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
-    *("tests/releases/", "tests/guides/", COMBINATIONS, "tests/deploy/test_restarts.py", "tests/test_node_worker.py"),
-    "tests/deploy/test_orderly_stops.py::test_deploys_do_not_fail_a_task_that_outlasts_each_drain",
+    *(
+        "tests/releases/",
+        "tests/guides/",
+        COMBINATIONS,
+        "tests/system/deploy/test_restarts.py",
+        "tests/system/test_node_worker.py",
+    ),
+    "tests/system/deploy/test_orderly_stops.py::test_deploys_do_not_fail_a_task_that_outlasts_each_drain",
     *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
     *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),
 )
@@ -122,8 +132,8 @@ def _mark_requirements(item: pytest.Item) -> set[str]:
     if not OPENING_DATABASES.isdisjoint(fixtures) or item.get_closest_marker("django_db") is not None:
         item.add_marker("database")
     markers = {marker.name for marker in item.iter_markers()}
-    if "serial" in markers and not item.nodeid.startswith("tests/faults/"):
-        raise pytest.UsageError(f"{item.nodeid}: serial tests must be in tests/faults")
+    if "serial" in markers and not item.nodeid.startswith("tests/system/faults/"):
+        raise pytest.UsageError(f"{item.nodeid}: serial tests must be in tests/system/faults")
     return markers
 
 

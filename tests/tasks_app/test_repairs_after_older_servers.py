@@ -19,7 +19,7 @@ from tasks_app.states import TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.servers import register_node
 from tests.tasks_app import factories as f
-from tests.tasks_app.domain.tasks.test_watches import celery_task, failed, listed, of_celery, settled, settlements
+from tests.tasks_app.domain.core.test_watches import celery_task, failed, listed, of_celery, settled, settlements
 
 pytestmark = pytest.mark.each_engine
 migration = import_module("tasks_app.migrations.0059_repairs_after_older_servers")

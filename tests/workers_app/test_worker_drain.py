@@ -33,7 +33,7 @@ def test_drain_of_an_idle_worker_ends_at_once(worker: Worker) -> None:
 
 
 def drain_by_operator(node: Node, worker: Worker) -> None:
-    """What the operators' site writes; see tests/admin/test_actions.py."""
+    """What the operators' site writes; see tests/tasks_app/admin/test_actions.py."""
     with contextlib.closing(connect_to_database(node.running.site.database_url)) as connection:
         connection.cursor().execute(
             "UPDATE orbit_worker_session SET drain_requested_at = seen_at"

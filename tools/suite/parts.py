@@ -32,7 +32,7 @@ class Part:
 
     @property
     def needs_browser(self) -> bool:
-        return "tests/browser" in self.paths
+        return "tests/system/browser" in self.paths
 
     def narrowed(self, markers: str) -> Part:
         return replace(self, selection=f"({self.selection}) and {markers}")
@@ -42,7 +42,7 @@ HERE = "not other_engine"
 ORDINARY = f"{HERE} and not serial and not browser and not old_release"
 DOMAIN = (
     *("tests/tasks_app", "tests/workers_app", "tests/lifecycle_app"),
-    *("--ignore=tests/tasks_app/api", "--ignore=tests/tasks_app/management"),
+    *("--ignore=tests/tasks_app/admin", "--ignore=tests/tasks_app/api", "--ignore=tests/tasks_app/management"),
 )
 ON_POSTGRESQL = Part("features", POSTGRESQL, ORDINARY, 4)
 ON_SQLITE = Part("unit and domain tests", SQLITE, ORDINARY, 2)
@@ -51,14 +51,14 @@ ON_MARIADB = Part("domain tests", MYSQL, ORDINARY, 2)
 ON_MYSQL = [replace(ON_MARIADB, mysql=OLDEST_MYSQL, django=OLDEST_DJANGO), replace(ON_MARIADB, mysql=NEWEST_MYSQL)]
 # A task's path, also through a real server, and the SQL that MySQL is most likely to treat differently from MariaDB.
 MYSQL_TESTS = (
-    *(f"tests/tasks_app/domain/tasks/{path}" for path in ("claims", "attempts", "test_sequences.py")),
+    *(f"tests/tasks_app/domain/{path}" for path in ("core/claims", "core/attempts", "sequences/test_sequences.py")),
     "tests/tasks_app/api/test_sequence_submissions.py",
     "tests/tasks_app/models",
     "tests/workers_app/test_strict_guarantees.py",
 )
 MYSQL_CORE = replace(ON_MYSQL[0], title="core", processes=0, paths=MYSQL_TESTS).narrowed("not slow")
 # Playwright's event loop stays in its thread, so these tests need a process of their own.
-IN_A_BROWSER = Part("browser", POSTGRESQL, "browser", paths=("tests/browser",))
+IN_A_BROWSER = Part("browser", POSTGRESQL, "browser", paths=("tests/system/browser",))
 
 # Parts start in the order of these lists, so the longest come first.
 QUICK = [
@@ -77,7 +77,7 @@ CURRENT = [
     ON_SQLITE,
     IN_A_BROWSER,
     *(
-        Part("fault runs", engine, f"{HERE} and serial", paths=("tests/faults",), is_serial=True)
+        Part("fault runs", engine, f"{HERE} and serial", paths=("tests/system/faults",), is_serial=True)
         for engine in (POSTGRESQL, MYSQL)
     ),
 ]
@@ -92,33 +92,38 @@ WHOLE = [*CURRENT, *OLD_RELEASES]
 WORKFLOW_TESTS = (
     "tests/sdk/contrib/django/test_shop.py",
     "tests/sdk/contrib/celery/test_guide.py",
-    "tests/admin/test_replay_edits.py",
+    "tests/tasks_app/admin/test_replay_edits.py",
 )
 ON_DJANGO_6_0 = Part("workflow on Django 6.0", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django="6.0")
 # The SDK's tests that depend most on the versions of the libraries.
 SDK_TESTS = (
     "tests/sdk/contrib/django/atomic",
     "tests/sdk/internals/test_checks.py",
-    "tests/sdk/real/test_atomic_tasks.py::test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues",
+    "tests/system/sdk/test_atomic_tasks.py::test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues",
     "tests/sdk/test_lazy_annotations.py",
 )
 # The pool depends on when Django uses the driver's connection.
 POOL_TEST = "tests/tasks_app/databases/test_connection_pool.py::test_the_orm_sizes_its_batches_between_loans"
-INSTALLATION_TESTS = ("tests/test_readme.py", "tests/tools/installed_wheels.py", POOL_TEST)
+INSTALLATION_TESTS = ("tests/system/test_readme.py", "tests/tools/installed_wheels.py", POOL_TEST)
 FROM_WHEELS = [
     Part(f"wheels: {title}", engine, selection, paths=paths, has_wheels=True)
     for title, engine, selection, paths in (
         # The command that creates the example week is not packaged.
-        ("browser", POSTGRESQL, "browser", ("tests/browser", "--ignore=tests/browser/test_example_week.py")),
+        (
+            "browser",
+            POSTGRESQL,
+            "browser",
+            ("tests/system/browser", "--ignore=tests/system/browser/test_example_week.py"),
+        ),
         ("README and SDK", SQLITE, "", (*INSTALLATION_TESTS, *SDK_TESTS)),
-        ("README", MYSQL, HERE, ("tests/test_readme.py",)),
+        ("README", MYSQL, HERE, ("tests/system/test_readme.py",)),
         ("workflow", POSTGRESQL, "smoke", WORKFLOW_TESTS),
     )
 ]
 CI = [
     *(part.narrowed("not beyond_ci") for part in (ON_POSTGRESQL, ON_MARIADB, ON_SQLITE, IN_A_BROWSER)),
     MYSQL_CORE,
-    *(part for part in FROM_WHEELS if "tests/test_readme.py" in part.paths),
+    *(part for part in FROM_WHEELS if "tests/system/test_readme.py" in part.paths),
 ]
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
@@ -128,8 +133,8 @@ DATABASE_TESTS = (
     POOL_TEST,
 )
 PAGE_TESTS = (
-    "tests/admin/test_pages.py::TestEveryPage::test_every_list_and_every_row_opens",
-    "tests/admin/test_pages.py::TestEveryPage::test_nothing_is_loaded_from_outside_and_no_script_is_inline",
+    "tests/tasks_app/admin/test_pages.py::TestEveryPage::test_every_list_and_every_row_opens",
+    "tests/tasks_app/admin/test_pages.py::TestEveryPage::test_nothing_is_loaded_from_outside_and_no_script_is_inline",
     "tests/orbit_project/test_page_headers.py",
 )
 # Together, these use each of the server's other libraries.
@@ -138,16 +143,16 @@ LIBRARY_TESTS = (
     "tests/orbit_project/serving/test_subscriptions.py",
     "tests/orbit_project/serving/test_orbit_serve.py"
     "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
-    "tests/orbit_project/test_requirements.py",
+    "tests/system/test_requirements.py",
     "tests/orbit_project/test_migration_rendering.py",  # It relies on internals of Django.
-    "tests/admin/test_second_factor.py",
+    "tests/tasks_app/admin/test_second_factor.py",
     "tests/tasks_app/api/test_openapi.py",
     "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
     "tests/tasks_app/domain/plans/test_cron_syntax.py",
     "tests/tasks_app/domain/test_webhooks.py",
     "--deselect=tests/tasks_app/domain/test_webhooks.py::test_a_killed_node_loses_nothing",
-    "tests/test_metrics.py",
-    "tests/test_traces.py::test_submit_claim_and_run_are_one_trace",
+    "tests/system/test_metrics.py",
+    "tests/system/test_traces.py::test_submit_claim_and_run_are_one_trace",
 )
 # pytest collects these files only when they are named.
 PROJECT_TESTS = tuple(

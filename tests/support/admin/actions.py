@@ -10,7 +10,7 @@ from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.ids import new_id
 from tasks_app.models import BulkVerb
-from tests.admin.world import BOSS, CASES, World, actions
+from tests.tasks_app.admin.world import BOSS, CASES, World, actions
 from tests.tasks_app.factories import rows_of, snapshot
 
 

@@ -6,8 +6,8 @@ from django.test import Client
 
 from tasks_app.domain.operators import bulk
 from tasks_app.models import BulkOperation, BulkVerb, Task
-from tests.admin.world import BOSS, url
 from tests.support.waiting import eventually
+from tests.tasks_app.admin.world import BOSS, url
 
 
 def confirm(action: BulkVerb, *seen: Task) -> str:

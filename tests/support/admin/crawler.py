@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, urlencode, urljoin, urlsplit
 from django.test import Client
 from django.urls import resolve
 
-from tests.admin.world import START
+from tests.tasks_app.admin.world import START
 
 _IDS = re.compile(r"[0-9a-f]{32}[^/]*|\d+")
 # The links on these pages depend on the object's state, so each object is opened.

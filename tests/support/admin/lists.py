@@ -6,7 +6,7 @@ from typing import Any
 
 from django.test import Client
 
-from tests.admin.world import TASKS, url
+from tests.tasks_app.admin.world import TASKS, url
 
 
 def listed(client: Client, query: str = "", model: str = "task") -> Any:

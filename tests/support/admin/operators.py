@@ -6,7 +6,7 @@ from django.core.cache import cache
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
-from tests.admin.world import World
+from tests.tasks_app.admin.world import World
 
 
 def tied(client: Any, world: World) -> Any:

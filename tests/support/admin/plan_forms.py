@@ -4,7 +4,7 @@ from typing import Any
 
 from tasks_app.domain.plans import plans
 from tasks_app.models import Plan
-from tests.admin.world import World, address
+from tests.tasks_app.admin.world import World, address
 
 ADD, PREVIEW = "/admin/tasks_app/plan/do/add/", "/admin/tasks_app/plan/preview/"
 

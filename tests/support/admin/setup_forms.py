@@ -4,7 +4,7 @@ from typing import Any
 
 from django.test import Client
 
-from tests.admin.world import World, url
+from tests.tasks_app.admin.world import World, url
 
 
 def add_page(model: str) -> str:

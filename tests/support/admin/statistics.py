@@ -6,7 +6,7 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import throughput
 from tasks_app.observability import tallies
 from tasks_app.states import EventType
-from tests.admin.world import World
+from tests.tasks_app.admin.world import World
 from tests.tasks_app.factories import now
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.test import Client
 
-from tests.admin.world import TASKS, World
+from tests.tasks_app.admin.world import TASKS, World
 
 PAGE = f"{TASKS}do/submit/"
 

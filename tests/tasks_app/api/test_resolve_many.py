@@ -9,8 +9,8 @@ from tasks_app.domain import unknown
 from tasks_app.domain.core.reconciliation import Decision, reconcile
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
-from tests.admin.world import World
 from tests.tasks_app import factories as f
+from tests.tasks_app.admin.world import World
 from tests.tasks_app.api.callers import ABSENT, Answer, Caller
 from tests.tasks_app.factories import Tenant
 

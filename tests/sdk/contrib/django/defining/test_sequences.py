@@ -1,4 +1,4 @@
-"""Sequences in the in-memory Orbit. `tests/sdk/real/test_sequences.py` has real processes."""
+"""Sequences in the in-memory Orbit. `tests/system/sdk/test_sequences.py` has real processes."""
 
 from datetime import timedelta
 

@@ -1,4 +1,4 @@
-"""Signals of a Django task that is asked to stop. tests/django_contract covers the other outcomes on a real worker."""
+"""Signals of a Django task that is asked to stop. tests/system/django_contract covers the other outcomes."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -1,4 +1,4 @@
-"""`on_failure` in the in-memory Orbit. `tests/sdk/real/test_on_failure.py` has real processes."""
+"""`on_failure` in the in-memory Orbit. `tests/system/sdk/test_on_failure.py` has real processes."""
 
 from datetime import UTC, date, datetime, timedelta
 

@@ -1,4 +1,4 @@
-"""`metadata["will_retry"]` says what Orbit then does. `tests/sdk/real/test_on_failure.py` has the server's jitter."""
+"""`metadata["will_retry"]` says what Orbit then does. `tests/system/sdk/test_on_failure.py` has the server's jitter."""
 
 import pytest
 from django.tasks.signals import task_finished

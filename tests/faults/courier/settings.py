@@ -1,6 +1,0 @@
-"""The project's settings, which differ from the shop's only in the installed app and the queues."""
-
-from tests.faults.shop.settings import *  # noqa: F403
-
-INSTALLED_APPS = ["orbit_sdk.contrib.django", "tests.faults.courier"]
-TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES": ["default", "wide", "narrow"]}}

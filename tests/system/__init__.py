@@ -1,0 +1,1 @@
+"""Tests that cross packages, most of them with real processes."""

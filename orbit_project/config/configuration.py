@@ -270,7 +270,7 @@ class Configuration:
         100_000,
         "Failed authentications allowed per minute from one IP address. Further failures get a 429 response",
     )
-    # The default depends on the database, so it is None here. `retention.short_history.succeeded_days` applies it.
+    # The default depends on the database, so it is None here. Retention's `succeeded_days` applies it.
     retain_succeeded_days: int | None = _setting(
         values.integer(1, 36_500),
         None,

@@ -1,5 +1,13 @@
 """The Python SDK for Orbit: an HTTP client, a worker, and decorators for defining tasks.
 
+    contract   messages, rules and limits, which the server shares
+    client     the HTTP clients
+    cli        the command `orbit`
+    tasks      what Django tasks and the tasks of an `app` have in common
+    worker     runs tasks
+    testing    test helpers, on the in-memory server in `simulation`
+    contrib    the integrations with Django, Celery and Sentry
+
 Throughout the SDK, a larger priority value is more urgent.
 """
 

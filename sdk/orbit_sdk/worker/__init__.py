@@ -2,19 +2,19 @@
 
 Each entry imports only those below it.
 
-    supervision/  starts, checks and replaces worker processes
-    worker.py     `Worker`, the public class
-    runtime.py    joins the parts below in one event loop; start reading here
-    stopping/     decides when to stop, drains, and exits
-    receiving/    pauses the intake, starts handlers, and collects their outcomes
-    connecting/   opens the WebSocket, and keeps it open
-    running/      runs handlers in threads, coroutines and child processes
-    session/      the protocol, as a state machine without I/O: asks for tasks, and sends their results
-    handling/     registers handlers, and defines their `ctx`
-    workflows/    steps, waits, child tasks and reconciling
-    databases/    keeps the connections of a Django project usable
-    outcomes.py   turns a result or an exception into a report for Orbit
-    reporting/    log events, JSON output and liveness; masks sensitive arguments
+    supervision/   starts, checks and replaces worker processes
+    worker.py      `Worker`, the public class
+    runtime.py     joins the parts below in one event loop; start reading here
+    stopping/      decides when to stop, drains, and exits
+    receiving.py   pauses the intake, starts handlers, and collects their outcomes
+    connecting.py  opens the WebSocket, and keeps it open
+    running/       runs handlers in threads, coroutines and child processes
+    session/       the protocol, as a state machine without I/O: asks for tasks, and sends their results
+    handling/      registers handlers, and defines their `ctx`
+    workflows/     steps, waits, child tasks and reconciling
+    databases/     keeps the connections of a Django project usable
+    outcomes.py    turns a result or an exception into a report for Orbit
+    reporting/     log events, JSON output and liveness; masks sensitive arguments
 
 These packages share some terms:
 

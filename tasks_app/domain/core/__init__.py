@@ -1,8 +1,7 @@
-"""The lifecycle of a task, from acceptance to its final state. docs/internals/architecture.md has a map.
+"""The path of a plain task, from acceptance to reconciliation. docs/internals/architecture.md has a map.
 
-A task passes through `submission`, `claims` and `attempts`. `sweeps` acts when its deadlines pass, and `workflows`
-keeps its progress between attempts. `queries` reads tasks, `controls` cancels and replays them, and `unknown` resolves
-those whose outcome is unknown.
+A task passes through `submission`, `claims` and `attempts`. `sweeps` acts when its deadlines pass, and `reconciliation`
+records a decision about an outcome that is unknown.
 
 Most operations lock their tasks (`records`), collect the changes in a `Ledger`, and write them with `flush`. A function
 whose name ends in `_in` runs in a transaction that its caller has opened.

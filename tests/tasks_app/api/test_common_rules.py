@@ -13,9 +13,8 @@ import pytest
 from django.db import OperationalError
 from django.urls import resolve
 
-from tasks_app.api import endpoints as authentication
 from tasks_app.api.description.openapi import operation_of
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.endpoints import Endpoint, failures
 from tasks_app.api.responses.envelope import STATUS
 from tasks_app.domain.queries import reads
 from tasks_app.domain.tenants import credentials
@@ -190,7 +189,7 @@ def test_all_other_actions_together_are_not_enough(case: Case, tenant: Tenant, t
 
 def stranger(tenant: Tenant, token: str | None = None) -> Caller:
     """Nobody that Orbit knows; what failed before is forgotten, or the next failure would be answered with 429."""
-    authentication.failures.cache_clear()
+    failures.cache_clear()
     return Caller(token, tenant)
 
 
@@ -482,7 +481,7 @@ def test_a_database_that_does_not_answer_is_503_with_retry_after(caller: Caller,
     assert answer.headers["Retry-After"] == "1"
     assert answer.error["retry_after_ms"] == 1000
     assert "db.internal" not in answer.body.decode()
-    monkeypatch.setattr(authentication.credentials, "authenticate", fail)
+    monkeypatch.setattr(credentials, "authenticate", fail)
     caller.get("/v1/queues").expect(503, "UNAVAILABLE")
 
 

@@ -3,6 +3,5 @@
 A submission's `key` is its idempotency key. The key's *record* stores a *digest* of the request, so the same key with
 the same digest is a *duplicate*, and with another digest a conflict. A *receipt* names the accepted task.
 
-A unique key allows one unfinished task, which *holds* it. Later submissions *join* that task: they get its receipt, and
-add no task. A task *ends on arrival* if the transaction that inserts it also cancels it or lets it expire.
+A task *ends on arrival* if the transaction that inserts it also cancels it or lets it expire.
 """

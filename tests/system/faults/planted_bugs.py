@@ -246,7 +246,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "tasks_app/domain/core/claims/reservation.py",
                 "if task.retry_mode != RetryMode.SAFE:",
                 "if False:",
-                ("tasks_app/domain/core/claims/reservation.py", "return can_survive_loss(task) and not", "return not"),
+                ("tasks_app/domain/core/claims/reservation.py", "return can_survive_loss(task) and ", "return "),
             ),
         ],
     ),
@@ -309,7 +309,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "Verdict.REJECTED",
                 (
                     "tasks_app/domain/core/submission/submission.py",
-                    "= _resolve_unknown_commit(principal, candidates)",
+                    "= _resolve_unknown_commit(principal, candidates, hooks)",
                     "= [Unavailable()]",
                 ),
             ),

@@ -1,11 +1,15 @@
 """Orbit in a Django project: tasks that are committed together with the project's own data.
 
-INSTALLED_APPS = [..., "orbit_sdk.contrib.django"]
-TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {}}}
+    INSTALLED_APPS = [..., "orbit_sdk.contrib.django"]
+    TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {}}}
 
 `manage.py migrate` creates the outbox table, and `manage.py orbit` runs the enqueued tasks.
 
 The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with `backend.py`.
+
+- An outbox row's *destination* names the alias in TASKS whose relay sends it.
+- The server of the option NODE is *embedded* if `manage.py orbit` runs it. Its database is *derived* if it lies beside
+  the project's, and is reached with the same settings.
 """
 
 from typing import TYPE_CHECKING

@@ -1,14 +1,7 @@
 """Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries.
 
-An entry's own `state` only says whether it was sent. To show what became of its task, `_annotate` asks Orbit about the
-entries of the current page, and stores the answers on those objects, where the methods for the columns read them.
-
-To stay fast in a large outbox, the list covers only a *scope* (see `site/outbox_list.py`): the entries in one state,
-those that match an exact search, or a range of consecutive ones.
-
-Entries cannot be edited. The button of the change form resends the entry instead.
-
-The field `request` of an entry is its submission, and not an HTTP request.
+An entry's own `state` only says whether it was sent, so `_annotate` asks Orbit about the tasks of the current page. To
+stay fast in a large outbox, the list covers only a *scope* (see `site/outbox_list.py`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -150,7 +143,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry], scope: outbox_list.Scope | None) -> None:
         """Set `status`, `site_path` and the number of calls on the sent entries of a page, for the columns below."""
-        if request.method != "GET":  # A POST resends entries, which needs none of these values.
+        if request.method != "GET":
             return
         sent = [entry for entry in entries if entry.task_id]
         self._count_unique_calls(request, [entry for entry in sent if outbox_list.is_unique_call(entry)], scope)
@@ -163,7 +156,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
             except OrbitError as error:
                 text = gettext("Some task states cannot be read from Orbit: %(error)s")
                 self.message_user(request, text % {"error": error}, messages.WARNING)
-            # The destination "" is the main backend. A user without a role in Orbit's site gets no links.
+            # The destination "" is the main backend.
             site_path = mounted_path(destination or None) if role_of(request) else None
             for entry in group:
                 vars(entry).update(status=statuses.get(entry.task_id), site_path=site_path)
@@ -223,11 +216,9 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return text
 
     def _task_notes(self, entry: OutboxEntry, status: TaskStatus | None) -> Iterator[str]:
-        """Yield the notes below a task's state: about its replay, and about the calls that joined or share it."""
         if status and status.replayed_as:
             yield self._task_link(entry, status.replayed_as, pgettext("Orbit task", "Replayed"))
-        # The task is a replay or a scheduled run, so this call did not create it. The call had the same unique key, and
-        # was given that task instead of a new one.
+        # The call had the unique key of a replay or a scheduled run, and was given that task.
         if status and status.created_by_orbit:
             yield gettext("Joined an existing task")
         label = _sharing_label(getattr(entry, "calls", 1), getattr(entry, "may_have_more_calls", False))
@@ -236,7 +227,6 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
             yield format_html('<a href="{}?q={}">{}</a>', changelist, entry.task_id, label)
 
     def _task_link(self, entry: OutboxEntry, task_id: str, label: str) -> str:
-        """Return the label, as a link to the task's page if the user can open Orbit's admin site."""
         site_path = getattr(entry, "site_path", None)
         if site_path:
             return format_html('<a href="{}admin/tasks_app/task/{}/change/">{}</a>', site_path, task_id, label)
@@ -262,7 +252,6 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     @admin.action(description=_("Resend selected refused entries"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
         refused = entries.filter(state=OutboxState.REFUSED).only("destination")
-        # `retry` returns whether it has made the entry pending again.
         resent_count = sum(outbox.retry(entry) for entry in refused)
         if resent_count:
             text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", resent_count)

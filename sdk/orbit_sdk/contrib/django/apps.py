@@ -22,7 +22,7 @@ class OrbitConfig(AppConfig):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        hide_secret_settings()  # It keeps the secrets in TASKS out of Django's error reports.
+        hide_secret_settings()
         register_project(_main_credentials)
         # A project's tests may run its tasks on Django's own backends. Make those backends accept Orbit's options,
         # before any task is defined.
@@ -47,11 +47,9 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django.migrations._waits import report_waits
         from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 
-        check_django()  # It warns if Django lacks a private name that Orbit uses.
-        hide_payloads()  # It removes tasks' arguments from Orbit's stack frames and queries in Sentry's events.
+        check_django()
+        hide_payloads()
 
-        # When `migrate` waits for a lock on Orbit's tables, this reports what blocks it. It also keeps that wait from
-        # blocking other queries.
         report_waits(self)
         if apps.is_installed("django.contrib.admin"):
             add_to_own_admin_site(self.get_model("OutboxEntry"))

@@ -134,8 +134,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """
         has_given_client = in_memory.orbit or "CLIENT" in self.options
         node = None if has_given_client else node_options(self.options)
-        # `is_derived` means that the project runs its own server (NODE), whose database settings are derived from the
-        # project's. Only then can this process query Orbit's tables.
         if node is None or not node.is_derived:
             return TaskReader(self.client)
         from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
@@ -148,7 +146,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         return self.known_policy() or Policy.AGED
 
     def _has_development_entries(self) -> bool:
-        """Whether new entries are marked for the development server, because another server shares the outbox."""
         return has_development_entries(self.options)
 
     def known_policy(self) -> Policy | None:
@@ -190,7 +187,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             raise compat.InvalidTaskError(f"run_after must be at most {HORIZON.days:,} days ahead.")
         # `manage.py check` and `enqueue()` report an invalid setting. It must not stop the import of every task.
         with as_invalid_task(task), suppress(InvalidSetting):
-            checked_options_of(task, self)  # It raises ConfigError, which becomes InvalidTaskError.
+            checked_options_of(task, self)
         self.known_tasks.setdefault((self.alias, task.module_path), task)
 
     # -- Enqueueing
@@ -231,7 +228,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """Set the task's schedule `name`, or delete it for None. See `OrbitTask.set_schedule`."""
         plan = None
         with as_invalid_task(task):
-            scope = tenants.current_scope(self.options)  # With CURRENT_TENANT, it prefixes names with the tenant.
+            scope = tenants.current_scope(self.options)
             name = scope.name(name)
             if schedule is not None:
                 schedule = replace(schedule, name=name)

@@ -1,7 +1,4 @@
-"""Checks the settings of one `OrbitBackend`, for its methods `check` and `check_connection`.
-
-The checks that concern the project's tasks are in `checks/project.py`.
-"""
+"""Checks the settings of one `OrbitBackend`. The checks of the project's tasks are in `checks/project.py`."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -41,7 +38,6 @@ _OPTIONS = (
 
 
 def check_settings(backend: SendsToOrbit) -> Iterator[CheckMessage]:
-    """Report unknown, misplaced and invalid OPTIONS, and a project that has not installed Orbit's app."""
     yield from _check_option_names(backend)
     for problem in _invalid_values(backend):
         yield _error(backend, problem)
@@ -84,7 +80,6 @@ def _check_option_names(backend: SendsToOrbit) -> Iterator[CheckMessage]:
 
 
 def _invalid_values(backend: SendsToOrbit) -> Iterator[str]:
-    """Yield a message for each option whose value is invalid."""
     options = backend.options
     if policy_name(options) not in list(Policy):
         yield f"POLICY must be AGED or STRICT, not {options['POLICY']!r}"
@@ -95,13 +90,12 @@ def _invalid_values(backend: SendsToOrbit) -> Iterator[str]:
         backend.submit_seconds()
     except ConfigError as error:
         yield str(error)
-    # These functions read LOGIN_KEY, QUEUE_LIMITS and CURRENT_TENANT.
     for read_option in (configured_keys, declared_limits, tenant_function):
         try:
             read_option(options)
         except ConfigError as error:
             yield str(error)
-    for invalid_setting in setting_errors(options):  # in DEFAULTS and TASK_OPTIONS
+    for invalid_setting in setting_errors(options):
         yield str(invalid_setting)
 
 

@@ -54,8 +54,6 @@ class Subscriptable:
 
 
 class BaseTaskBackend(DjangoBackend):
-    """Django's base class, with validation errors that users of either library can catch."""
-
     def validate_task(self, task: DjangoTask) -> None:
         try:
             super().validate_task(task)

@@ -5,9 +5,7 @@ OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS name
 destination.
 
 The layers below `backend.py` may not import it, so this module also gives them the project's backends, as
-`SendsToOrbit`. From a backend they learn its namespace's *policy*, AGED or STRICT, which decides how priorities work.
-The policy can come from the POLICY option or from the credentials. `policy_of` prefers the option, `main_policy`
-prefers the credentials, and `policy_in_settings` reads only the option.
+`SendsToOrbit`.
 """
 
 from abc import ABC, abstractmethod
@@ -81,8 +79,8 @@ def main_backend() -> SendsToOrbit | None:
 def destination_of(alias: str | None) -> str:
     """Return the value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
     if alias is None:
-        # The main alias's destination is MAIN, unless it gets the suffix DEVELOPMENT. That needs a development server,
-        # which runs only with DEBUG. In every other case, the backends need not be loaded.
+        # Only a development server adds a suffix, and it runs only with DEBUG. Otherwise the backends need not be
+        # loaded.
         may_use_development_server = settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))
         if not may_use_development_server:
             return MAIN
@@ -97,7 +95,6 @@ def alias_in(destination: str) -> str:
 
 
 def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOrbit]) -> str:
-    """Return the first alias that has the same connection as `alias`, or MAIN if that is the main alias."""
     if alias is None:
         return MAIN
     connections = {name: _connection(backend.options) for name, backend in backends.items()}

@@ -1,8 +1,4 @@
-"""Enqueues the calls of a Django task, for `OrbitBackend.enqueue` and `enqueue_many`.
-
-Each call is checked, and gets a result and an `Outgoing` (see `orbit_sdk.tasks.calls`). The calls are written to the
-outbox or, if the backend does not use the outbox, submitted to Orbit at once. Then their results are filled in.
-"""
+"""Enqueues the calls of a Django task, in the outbox or directly, for `OrbitBackend.enqueue` and `enqueue_many`."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -29,9 +25,7 @@ if TYPE_CHECKING:
 
 
 def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
-    """Enqueue a call of a validated task, send `task_enqueued`, and return the result."""
     options = options_of(task, backend)
-    # It hides a sensitive task's arguments in logs and error reports.
     with masking([args, kwargs], when=bool(options.sensitive)), ExitStack() as stack:
         with as_invalid_task(task):
             scope = tenants.current_scope(backend.options)
@@ -46,7 +40,6 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
 
 
 def enqueue_many(backend: SendsToOrbit, task: DjangoTask, arguments: Calls) -> list[OrbitTaskResult]:
-    """Enqueue each call of a validated task as `enqueue` would, and return the results in order."""
     options = options_of(task, backend)
     with masking_errors(arguments, when=bool(options.sensitive)), as_invalid_task(task):
         calls = _Calls(backend, task, options, tenants.current_scope(backend.options))

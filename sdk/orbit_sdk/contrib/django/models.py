@@ -58,7 +58,6 @@ class OutboxEntry(models.Model):
     fairness_hash: models.BigIntegerField[int, int] = models.BigIntegerField(
         default=0, db_default=0, help_text="a hash of the queue and the fairness key"
     )
-    # The entry's debounce group: the calls that have the same debounce key.
     burst: OptionalText = models.CharField(
         max_length=32, null=True, blank=True, help_text="a digest of the queue, the handler and the debounce key"
     )
@@ -90,7 +89,6 @@ class OutboxEntry(models.Model):
         ]
         # PostgreSQL has smaller forms of these, and of the unique index (docs/internals/decisions/indexes.md).
         indexes = [
-            # For the relay's query: pending entries that are due, oldest first.
             models.Index(fields=["state", "next_attempt_at", "id"], name="orbit_outbox_due"),
             models.Index(
                 fields=["state", "destination", "-priority", "next_attempt_at", "id"], name="orbit_outbox_urgent"

@@ -188,10 +188,7 @@ def _is_outbox_method(callee: object) -> bool:
 
 
 def _is_outbox_task(candidate: Any) -> bool:
-    """Whether this is a Django task that is enqueued through the outbox, or a call of `using()` that returns one.
-
-    `candidate` is an object or, if it comes from bytecode, a `Call` such as that of `using()`.
-    """
+    """Whether this is a Django task that is enqueued through the outbox, or a `Call` of its `using()`."""
     if type(candidate) is Call:
         if type(candidate.callee) is not Attribute or candidate.callee.name != "using":
             return False
@@ -254,7 +251,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
             call = Call(callee, _keywords_of_call(name, stack))
             calls.append(call)
             stack[-operand_count:] = [call]
-        elif name.startswith(_COMPUTING):  # It replaces its operands with one value.
+        elif name.startswith(_COMPUTING):
             value = instruction.argval if name == "LOAD_CONST" else UNKNOWN
             operand_count = 1 - growth
             stack[len(stack) - operand_count :] = [value]
@@ -266,7 +263,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
 
 
 def _keywords_of_call(opname: str, stack: list[object]) -> tuple[str, ...] | None:
-    if opname == "CALL_FUNCTION_EX":  # It unpacks its arguments.
+    if opname == "CALL_FUNCTION_EX":
         return None
     names = stack[-1] if opname == "CALL_KW" else ()
     return names if isinstance(names, tuple) else None
@@ -284,7 +281,7 @@ def value_of(found: object) -> object:
 
 
 def _imported(value: Any) -> object:
-    """Until its first use, a `lazy import` is a placeholder."""
+    """Resolve a `lazy import`, which is a placeholder until its first use."""
     return _loaded(value.resolve) if type(value) is LazyImportType else value
 
 
@@ -304,5 +301,5 @@ def _variables(function: FunctionType, *, with_defaults: bool) -> Mapping[str, o
     if with_defaults:
         parameters = code.co_varnames[: code.co_argcount]
         defaults = function.__defaults__ or ()
-        own.update(zip(reversed(parameters), reversed(defaults), strict=False))  # The last parameters have them.
+        own.update(zip(reversed(parameters), reversed(defaults), strict=False))
     return ChainMap(own, function.__globals__, vars(builtins))

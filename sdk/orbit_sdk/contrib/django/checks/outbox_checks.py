@@ -1,7 +1,5 @@
 """Checks that outbox entries are written where a relay reads them, in tables that can store every character.
 
-`project.py` registers these system checks.
-
 Here, a *tenant* is one of django-tenants or django-pgschemas, which give each tenant a PostgreSQL schema.
 """
 
@@ -67,7 +65,6 @@ def check_unread_outboxes(app_configs: Any, databases: Any = None, **kwargs: Any
 
 
 def _tenant_apps() -> dict[str, Sequence[str]]:
-    """Return the apps that are installed in the tenants' schemas, by the name of the setting that lists them."""
     # TENANT_TYPES and TENANT_APPS are settings of django-tenants, and TENANTS is that of django-pgschemas.
     setting = "TENANT_TYPES" if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False) else "TENANTS"
     tenant_types = getattr(settings, setting, None)
@@ -123,7 +120,6 @@ def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
         command = f"manage.py orbit_outbox_relay --database {alias}"
         backend = alias_in(destination)
         hint = f"Run `{command}`." if backend == MAIN else f"Run `{command} --backend {backend}`."
-        # A destination is an alias in TASKS, or MAIN. The suffix marks entries for the development server.
         if destination.endswith(DEVELOPMENT):
             hint = f"They are for the development server, so use its settings. {hint}"
         elif destination not in (MAIN, *map(destination_of, orbit_backends())):
@@ -158,7 +154,6 @@ def _check_database(alias: str, tables: set[str]) -> Iterator[CheckMessage]:
             f"The connection to the database {alias!r} uses the character set {connection_set}.",
             f"Set 'charset' to 'utf8mb4' in DATABASES[{alias!r}]['OPTIONS'], and in any SET NAMES statement.",
         )
-    # A column that stores no text has no character set.
     limited_tables = {table: charset for table, charset in columns if charset and charset not in _UNICODE_SETS}
     # `migrate` runs this check just before it creates the missing tables, which will get the default set.
     if default_set not in _UNICODE_SETS:

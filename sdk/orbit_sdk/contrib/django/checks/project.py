@@ -1,12 +1,9 @@
 """Registers Orbit's system checks for `manage.py check`.
 
-`apps.py` imports this module. The tasks library is imported inside functions, because a project that only uses the
-outbox has none. So is the worker, which a web process does not need. A project can have both Django tasks
-(`project.tasks`) and the tasks of an SDK `App` (`project.apps`), so several checks cover both kinds.
+The tasks library is imported inside functions, because a project that only uses the outbox has none. So is the worker,
+which a web process does not need.
 
-The functions with `@register` are the checks that Django runs. The first, `check_tasks`, calls the private ones for
-each backend. A mistake is reported only once, so a check may skip an error, and name the check that reports it, such as
-W010.
+A mistake is reported only once, so a check may skip an error that another one reports.
 """
 
 import os
@@ -50,7 +47,6 @@ register(check_unread_outboxes, Tags.database)
 
 @register
 def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the options of every OrbitBackend, and those of its tasks."""
     for backend in _backends():
         from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 
@@ -86,7 +82,6 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     untested = python.untested_version()
     if untested:
         yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
-    # Each module of `internals` lists the private names that Orbit uses of one library.
     names = [*python.WORKER_NAMES, *python.FORK_NAMES, *django.NAMES, *asgiref.NAMES, *optional.names_in_use()]
     for problem in problems_in(names):
         yield Warning(f"{problem}, which Orbit needs to work safely.", hint=ADVICE, id="orbit_sdk.W041")
@@ -102,7 +97,7 @@ def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
 @register(Tags.urls)
 def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     """Check that requests reach Orbit's admin site. These are warnings, because tasks run without it."""
-    for mount in mounts():  # A mount is an `include()` of Orbit's admin site in the project's URLs.
+    for mount in mounts():
         prefix = "/" + unquote(mount.path).removeprefix(get_script_prefix())
         if not has_project_login():
             yield Warning(
@@ -145,7 +140,6 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
 
 
 def check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMessage]:
-    """Warn if the table exists on MySQL or MariaDB and does not use InnoDB."""
     if connections[alias].vendor != "mysql":
         return
     with connections[alias].cursor() as cursor:
@@ -162,7 +156,6 @@ def check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMess
 
 
 def _check_task_options(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report the names in options and settings that refer to no task."""
     backend = project.backend
     for path, task in project.tasks.items():
         on_settled = options_of(task, backend).on_settled
@@ -202,7 +195,7 @@ def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
         tasks.append((path, options, partial(options.load_reconcile, task.func, takes_context=task.takes_context)))
     for name, options, load_reconcile in tasks:
         try:
-            load_reconcile()  # It raises ConfigError if the function is invalid.
+            load_reconcile()
             if options.atomic:
                 require_migration(database_of(options.atomic))
         except ConfigError as error:
@@ -210,7 +203,6 @@ def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_follow_ups(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report an `on_failure` that is not a task, and a follow-up task that cannot take its arguments."""
     from orbit_sdk.app.follow_ups import signature_warnings
     from orbit_sdk.contrib.django.defining.followers import follow_up_of, task_signature  # needs a tasks library
 
@@ -235,7 +227,6 @@ def _check_follow_ups(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report scheduled tasks whose key functions need arguments, which a cron or interval schedule does not give."""
     tasks = [(path, options_of(task, project.backend), task_parameters(task)) for path, task in project.tasks.items()]
     tasks += [(task.name, task.options, task._parameters) for app in project.apps for task in app.tasks.values()]
     for name, options, parameters in tasks:
@@ -251,7 +242,6 @@ def _check_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report each `Schedule` that cannot be converted to the API's form (a plan), by trying to convert it."""
     from orbit_sdk.app.schedules import plan_of
 
     builders: list[tuple[str, Callable[[], object]]] = []  # each schedule's name, and the call that converts it
@@ -277,7 +267,6 @@ def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
 
     for path, task in project.tasks.items():
         try:
-            # The check ignores the payload, so it is None.
             check_submission(SubmitTask(task.queue_name, path, None, retry=options_of(task, project.backend).retry))
         except ConfigError as error:
             yield Warning(f"{path}: {error}", id="orbit_sdk.W015")
@@ -285,9 +274,8 @@ def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
         for app_task in app.tasks.values():
             priority = app_task._default_priority(app_task.queue)
             submission = SubmitTask(app_task.queue, app_task.name, None, priority=priority, retry=app_task.retry)
-            # The valid priorities depend on the namespace's policy, AGED or STRICT. The project's worker submits outbox
-            # entries and schedules itself, so the main backend's policy counts for them. Other calls use the App's own
-            # credentials, and so its policy.
+            # The project's worker submits outbox entries and schedules itself, so the main backend's policy decides
+            # their valid priorities. Other calls use the App's own credentials.
             is_sent_by_project = app_task.app.config.outbox or app_task.options.schedule is not None
             find_policy = main_policy if is_sent_by_project else partial(policy_of_app, app_task.app)
             try:
@@ -297,7 +285,6 @@ def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_execution(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report middleware that cannot be loaded, and names that two tasks claim."""
     from orbit_sdk.contrib.django.worker.execution import configuration_errors
 
     for problem in configuration_errors(project.backend, project.tasks):

@@ -1,7 +1,6 @@
 """Defines a Django task and its options, and turns a call into a submission. The terms of `orbit_sdk.tasks` apply.
 
 - A *level* is Orbit's priority, to which Django's priority is converted.
-- A task's *aliases* are its former names. A backend's alias is its name in TASKS.
 - A *tenant* is one of the project's own customers (the option `CURRENT_TENANT`), not a tenant of Orbit.
 - The argument `settings` is a backend's OPTIONS, and `place` is the name of a value for error messages.
 """

@@ -1,8 +1,7 @@
 """Loads fields of a task or a result on first access, like the deferred fields of a model.
 
 The result of a running task has fields, such as `enqueued_at`, that cost a query and that most tasks never read.
-`results/building.py` deletes their values with `defer_fields`, which leaves their `__slots__` empty. Python calls
-`__getattr__` for an empty slot, and that method loads the value.
+`defer_fields` leaves their `__slots__` empty, so that Python calls `__getattr__`.
 """
 
 import threading
@@ -25,9 +24,7 @@ class DeferredFields:
     if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
 
         def __getattr__(self, name: str) -> Any:
-            # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
-            # `_load_deferred` maps each deferred field to its `DeferredRead`. If that slot is empty itself, looking it
-            # up here would recurse.
+            # If the slot `_load_deferred` is empty itself, looking it up here would recurse.
             load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
             if load is not None:
                 if load.is_reading_here:  # A log handler or a query wrapper accesses it during the read itself.
@@ -52,7 +49,6 @@ class DeferredRead:
 
     @property
     def is_reading_here(self) -> bool:
-        """Whether the current thread is inside `read`."""
         return self._reading_thread == threading.get_ident()
 
     def __call__(self) -> Values:
@@ -77,7 +73,6 @@ class DeferredRead:
 
 
 def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead) -> None:
-    """Empty these fields. The first access to one takes its value from `load()`."""
     object.__setattr__(owner, "_load_deferred", getattr(owner, "_load_deferred", {}) | dict.fromkeys(names, load))
     for name in names:
         object.__delattr__(owner, name)

@@ -27,7 +27,6 @@ def has_receivers(name: str) -> bool:
 
 
 def _signals(name: str) -> Iterator[Signal]:
-    """Yield the signal with this name, and the backport's too if the project has imported both libraries."""
     yield getattr(signals, name)
     backport_signals = sys.modules.get(f"{compat.BACKPORT}.signals")
     if backport_signals is not None:

@@ -39,8 +39,6 @@ _NOT_OPTIONS = ("func", "run_after", "_cleared", "_added_tags")  # fields that a
 
 
 class UsingOptions(CallOptions, total=False):
-    """The keywords of `using`."""
-
     priority: int | None
     queue_name: str | None
     run_after: datetime | None

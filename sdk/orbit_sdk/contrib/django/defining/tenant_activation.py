@@ -99,7 +99,7 @@ class AppTenants(Tenants):
 
     @asynccontextmanager
     async def activated_in_coroutine(self, attempt: Context) -> AsyncIterator[None]:
-        """The middleware is written for a thread, and may make queries. The coroutine gets the variables it sets."""
+        """Enter the middleware in a thread, because it may make queries. The coroutine gets the variables it sets."""
         if tenants.tenant_in(attempt.tags) is None:
             yield
             return

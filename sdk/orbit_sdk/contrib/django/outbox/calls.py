@@ -57,10 +57,7 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
 
 
 def store_schedule_change(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
-    """Store the change.
-
-    Unlike `change.name`, `name` lacks the task's name, so that changes stay in order when the task is renamed.
-    """
+    """Store the change. `name` lacks the task's name, so that changes stay in order when the task is renamed."""
     alias, destination, now = entries.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else entries.encode_request(change.task)
     # The command concerns no task, so its reference is a digest that groups the changes of one schedule.

@@ -55,7 +55,6 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
 
 
 def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, cancels.Entry | None]]:
-    """Return (task ID, None) for each task in Orbit, and (reference, entry) for each unsent one."""
     tagged_entries = UnsentEntries(tag, destination)
     # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
     unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)

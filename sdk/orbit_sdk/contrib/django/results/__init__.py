@@ -4,5 +4,4 @@
 - Where both occur, `task` is a Django task, and `row` is the task in Orbit, as the API returns it.
 - An entry is *waiting* while it is on its way to Orbit, even as a tombstone. It has *failed* if it ended in the outbox,
   with the state REFUSED: it was refused, canceled or replaced by a newer debounced call.
-- A *derived* database is an Orbit database beside the project's, reached with the same settings.
 """

@@ -87,7 +87,7 @@ def new_result(
 def result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
-    """Return a READY result for a stored call. With `must_fit`, an argument that does not fit its type is an error."""
+    """Return a READY result. With `must_fit`, an argument that does not fit its type is an error."""
     result = OrbitTaskResult(
         task=task,
         id=result_id,
@@ -206,17 +206,13 @@ def _read_earlier_attempts(
 def result_of_entry(
     backend: SendsToOrbit, result_id: str, entry: OutboxEntry, *, refresh: bool = True
 ) -> OrbitTaskResult:
-    """Return the result of a task that went through the outbox.
-
-    Without `refresh`, the result has only what the entry says.
-    """
     request = decode(entry.request)
     payload = _HIDDEN_PAYLOAD if request.get("sensitive") else request["payload"]
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
     _apply_enqueue_values(result, _enqueue_values_of_entry(entry, request))
     result.metadata.update(orbit_state=str(entry.state))
     set_tags(result, request.get("tags"))
-    if not entry.task_id:  # Orbit has not accepted the entry, so only the entry can show an outcome.
+    if not entry.task_id:
         read_refusal(result, entry)
     elif refresh:
         _read_outcome(result, backend.reader, get_task(backend, entry.task_id, result_id))
@@ -354,7 +350,7 @@ def _require_visible(backend: SendsToOrbit, result_id: str, tags: Collection[str
 
 
 def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:
-    call = read_payload(payload) if version == VERSION else None  # Django tasks all have this handler version.
+    call = read_payload(payload) if version == VERSION else None
     task = None if call is None else known_task(handler)
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")

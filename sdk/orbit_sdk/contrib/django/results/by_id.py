@@ -23,7 +23,7 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
         return building.result_of_entry(backend, result_id, entry)
     try:
         return building.result_of_task(backend, result_id)
-    except ConfigError as error:  # No server is configured.
+    except ConfigError as error:
         if not backend.uses_outbox:
             raise
         # A web process without credentials knows only the results in the outbox.
@@ -31,7 +31,7 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 
 
 def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None:
-    """Return None if only Orbit can know the id. Another backend's or tenant's result does not exist."""
+    """Return the entry, or None if only Orbit can know the id. Another backend's or tenant's result does not exist."""
     if not isinstance(result_id, str) or not is_id(result_id):
         raise TaskResultDoesNotExist(result_id)
     if "CLIENT" in backend.options:  # Tests that pass a client may forbid database queries.
@@ -48,7 +48,7 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None
 
 def wait_for_result(backend: SendsToOrbit, result_id: str, timeout: float | None) -> OrbitTaskResult:
     entry = outbox_entry(backend, result_id)
-    if entry is None:  # Only Orbit can know this id.
+    if entry is None:
         read_result(backend, result_id)  # raises TaskResultDoesNotExist
         return building.result_of_row(backend, result_id, backend.reader.wait(result_id, timeout))
     if entry.state == "SENT":

@@ -105,7 +105,6 @@ class DatabaseReader(TaskReader):
                 if answer is not None:
                     return answer
                 database_id = stored_tasks.database_id()
-            # This text is used only if the check below shows that the tables are the wrong ones.
             problem = "they are not those of the database that has the project's tasks"
         except (DatabaseError, ConfigError) as error:
             database_id, problem = None, str(error)

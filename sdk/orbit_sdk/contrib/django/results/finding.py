@@ -249,7 +249,7 @@ def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
     with_keys: deque[tuple[CallKey, Listed]] = deque()
     at_the_end: deque[Listed] = deque()
     newest_key = None
-    for listed in reversed(page):  # in the order of acceptance, oldest first
+    for listed in reversed(page):
         if listed.call_key is not None:
             with_keys.appendleft((listed.call_key, listed))
             if newest_key is None or listed.call_key > newest_key:

@@ -108,7 +108,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         except ApiError:  # The error is raised in any case, but a refusal should also show in this result.
             if backend.uses_outbox:
                 stored = backend.get_unrefreshed_result(self.id)
-                if stored.is_finished:  # Orbit refused the task, so the result is FAILED.
+                if stored.is_finished:
                     self._update_from(stored)
             raise
         self._update_from(ended)
@@ -120,7 +120,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
 
     def child_counts(self) -> ChildCounts:
         """Count the task's direct children by outcome, without loading them."""
-        task_id = self._control().id_in_orbit()  # None while the task is still in the outbox, and so has no children
+        task_id = self._control().id_in_orbit()
         return ChildCounts(0, 0, 0, 0) if task_id is None else self._reader().child_counts(task_id)
 
     async def achild_counts(self) -> ChildCounts:

@@ -179,9 +179,9 @@ class StoredTasks:
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
-    """Return the SQL conditions for a search's handlers, states and `before`. `g` is the row in the table of tags."""
+    """Return the SQL conditions of a search. `g` is the row in the table of tags."""
     conditions: list[Query] = []
-    task_clauses = ["1 = 1"]  # never empty, so that they can be joined
+    task_clauses = ["1 = 1"]
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
         if values:
             task_clauses.append(f"{column} IN ({_placeholders(values)})")

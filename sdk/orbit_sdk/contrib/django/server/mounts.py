@@ -24,10 +24,7 @@ def has_project_login() -> bool:
 
 
 def mounted_path(alias: str | None) -> str | None:
-    """Return the path of the backend's site, such as `/orbit/`, or None if it has no usable one.
-
-    An `alias` of None means the main backend.
-    """
+    """Return the path of the backend's site, such as `/orbit/`, or None. An `alias` of None means the main backend."""
     if not has_project_login():
         return None
     for mount in mounts():
@@ -49,7 +46,6 @@ def mounts() -> Iterator[Mount]:
 
 
 def _mounts(resolver: URLResolver, namespace: str, alias: str | None) -> Iterator[tuple[str, str | None]]:
-    """Yield the namespace prefix and the backend alias of each mount at or below `resolver`."""
     namespace += f"{resolver.namespace}:" if resolver.namespace else ""
     alias = (resolver.default_kwargs or {}).get("backend", alias)
     if resolver.app_name == APP_NAME:

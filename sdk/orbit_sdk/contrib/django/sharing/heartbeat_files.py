@@ -53,7 +53,6 @@ class HeartbeatFile:
             return math.inf
 
     def has_stopped(self, seconds: float) -> bool:
-        """Return whether there were heartbeats, but none for `seconds`."""
         return seconds < self.age() < math.inf
 
     def remove(self) -> None:

@@ -1,18 +1,15 @@
 """Chooses the process that does a job which all instances share (docs/internals/decisions/sdk.md).
 
 Each job has a `JobLease` row. The process named there is the *holder*, and the others are *standbys*. A standby takes
-the lease once it has not been renewed for one *term*. To spare the database needless writes, a holder renews only
-while it knows of a standby, so standbys announce themselves. On SQLite, renewals and announcements touch a file instead
-of the row (see `heartbeat_files.py`).
+the lease once it has not been renewed for one *term*. To spare the database needless writes, a holder renews only while
+it knows of a standby, so standbys announce that they *want* the job. On SQLite, renewals and announcements touch a file
+instead of the row (see `heartbeat_files.py`).
 
-A lease only avoids duplicate work, and every job is safe to run in several processes at once. A process skips the job
-only while it knows that another process holds the lease. If nobody holds the lease, or the row cannot be read, the
-process runs the job without the lease.
+A lease only avoids duplicate work, and every job is safe to run in several processes at once. If nobody holds the
+lease, or the row cannot be read, the process runs the job without it.
 
 The job's own thread renews the lease, with single statements outside transactions. A frozen job therefore loses the
 lease, and holds no lock.
-
-The columns and attributes named `wanted` are about announcements: a standby *wants* the job.
 """
 
 import hashlib
@@ -39,7 +36,6 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 TERM_SECONDS = 4.0
-# The constants that end in `_TERMS` are durations, measured in terms.
 RENEW_TERMS = 0.4  # between two renewals
 ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
 WANTED_TERMS = 7  # for how long an announcement counts
@@ -49,7 +45,7 @@ NO_TABLE_SECONDS = 30.0  # between attempts while the table is missing, because 
 # collide with the row in the dump.
 RECREATE_SECONDS = 600.0
 FORGET_AFTER = timedelta(days=30)  # A row that has not been renewed for this long may be deleted.
-_NOBODY = ""  # the holder of a free lease
+_NOBODY = ""
 _NOW = {  # the same clocks as `Now()`
     "postgresql": "STATEMENT_TIMESTAMP()",
     "mysql": "CURRENT_TIMESTAMP(6)",
@@ -64,18 +60,15 @@ class _Row(NamedTuple):
     """
 
     holder: str = _NOBODY
-    age: float = math.inf  # seconds since the last renewal
-    wanted_age: float = math.inf  # seconds since a standby last announced itself
+    age: float = math.inf
+    wanted_age: float = math.inf
 
 
 class Lease:
-    """Takes, renews and gives up a job's lease for the thread that runs the job.
+    """Takes, renews and gives up a job's lease. No method raises a database error.
 
-    The thread calls `refresh()` regularly, skips the job while `is_standby`, and calls `close()` at the end. No method
-    raises a database error.
-
-    `job` returns the job's name. It is a function because the name can depend on the registered tasks (see `job_name`),
-    and more tasks may be registered later.
+    The job's thread calls `refresh()` regularly, skips the job while `is_standby`, and calls `close()` at the end.
+    `job` is a function because the job's name can depend on tasks that are registered later.
     """
 
     def __init__(
@@ -93,14 +86,12 @@ class Lease:
         self._machine = f"{socket.gethostname()}:"
         self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"
         self._row = _Row()
-        # Four times of the monotonic clock each delay one action. The first two delay `refresh` as a whole.
         self._due_at = -math.inf  # the next regular refresh, which `at_once` can bring forward
         self._retry_at = -math.inf  # the end of the pause after a database error, which even `at_once` respects
-        self._create_at = -math.inf  # `_read` does not create a missing row before this time.
-        self._failed_at = -math.inf  # the job's last failure here. `_write` does not take the lease soon after it.
+        self._create_at = -math.inf
+        self._failed_at = -math.inf
         if connections.settings[self._rows.db]["ENGINE"] == "django.db.backends.dummy":
             self._retry_at = math.inf  # The project has no database, so the job always runs without a lease.
-        # While this is True, `_write` does not take the lease at all. See `record_failure`.
         self._has_failed = False
         self._has_warned = False
 
@@ -118,11 +109,6 @@ class Lease:
 
     @property
     def is_on_this_machine(self) -> bool:
-        """Whether the holder runs on this machine.
-
-        After a commit, a web process sends a wake-up to one relay on its own machine. If the holder runs on that
-        machine, a standby relay stops listening, so that the holder receives the wake-ups.
-        """
         return self._row.holder.startswith(self._machine)
 
     @property
@@ -130,7 +116,6 @@ class Lease:
         return max(0.0, self._due_at - time.monotonic())
 
     def refresh(self, *, at_once: bool = False) -> None:
-        """Read the lease, and take or renew it, if that is due. `at_once` does so even if it is not due."""
         now = time.monotonic()
         is_due = at_once or now >= self._due_at
         if now < self._retry_at or not is_due:
@@ -143,7 +128,7 @@ class Lease:
             self._do_without(error)
             return
         self._has_warned = False
-        if self.is_standby:  # A standby looks again when the holder's term would end.
+        if self.is_standby:
             self._due_at = now + self._term - self._row.age
         else:
             # A holder with standbys must refresh in time for its next renewal, so the row's age is subtracted. Any
@@ -192,7 +177,7 @@ class Lease:
         if row is None:
             self._row = _Row()
             return
-        self._create_at = time.monotonic() + RECREATE_SECONDS  # If the row vanishes, it is not recreated at once.
+        self._create_at = time.monotonic() + RECREATE_SECONDS
         self._row = row
 
     def _delete_unused_rows(self) -> None:
@@ -221,7 +206,6 @@ class Lease:
         holder, renewed_at, wanted_at, now = rows[0]
         if isinstance(now, str):  # SQLite returns text.
             now = datetime.fromisoformat(now)
-        # On SQLite, the latest renewal or announcement may be in a file instead. The more recent one counts.
         age = min(_age(renewed_at, now), self._heartbeat_file("renewed").age())
         wanted_age = min(_age(wanted_at, now), self._heartbeat_file("wanted").age())
         return _Row(holder or _NOBODY, age, wanted_age)
@@ -237,15 +221,14 @@ class Lease:
             is_due = row.age >= RENEW_TERMS * self._term
             if is_due and self.is_shared:  # A process that is alone writes nothing.
                 return self._renew()
-        elif may_hold and not self.is_standby:  # The lease is free, or its term has ended.
+        elif may_hold and not self.is_standby:
             return self._pass_to(self._name)
         if self.is_standby and row.wanted_age >= ANNOUNCE_TERMS * self._term:
             self._announce_standby()
         return True
 
     def _renew(self) -> bool:
-        """Renew the lease in its heartbeat file, or else in its row. Return False if another process has taken it."""
-        if not self._heartbeat_file("renewed").touch():  # There is no file.
+        if not self._heartbeat_file("renewed").touch():
             return self._pass_to(self._name)
         self._row = self._row._replace(age=0.0)
         return True
@@ -258,10 +241,7 @@ class Lease:
         return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
-        """Write the row's holder and renewal time. Return False if the holder has changed since the last read.
-
-        With this thread's own name, it takes or renews the lease. With `_NOBODY`, it gives the lease up.
-        """
+        """Write the row's holder and renewal time. Return False if the holder has changed since the last read."""
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
         # A holder that is alone does not renew, so the process that loses the lease here may well be alive. It is
@@ -297,6 +277,5 @@ def job_name(kind: str, credentials: Credentials, abilities: Iterable[str]) -> s
 
 
 def _age(moment: datetime | None, now: datetime) -> float:
-    """Return the seconds since `moment`, or infinity if it is missing or too far in the future."""
     seconds = math.inf if moment is None else (now - moment).total_seconds()
     return math.inf if seconds < -CLOCK_SKEW_SECONDS else seconds

@@ -28,6 +28,5 @@ def release_pooled_connections() -> None:
 
 
 def _close_if_idle(connection: BaseDatabaseWrapper) -> None:
-    """Close an open connection unless it may be in a transaction. Closing a pooled one returns it to its pool."""
     if connection.connection is not None and not connection.in_atomic_block and connection.autocommit:
         connection.close()

@@ -1,16 +1,11 @@
 """`manage.py orbit`: relays the outbox and runs the project's tasks.
 
-It can also start an Orbit server (a *node*): that of the NODE option or, with DEBUG and nothing configured, a
-development server. `handle` chooses one of these roles for the process:
+It can also start a server: that of the NODE option or, with DEBUG and nothing configured, a development server. With
+DEBUG, the process then runs only that server, and the command runs again in a child, which is restarted whenever the
+code changes. With options such as `--processes`, it supervises children that run this command again, each with only the
+worker.
 
-- `_run_service` runs the background jobs, such as the relay, and the worker itself. This is the usual case. With
-  options such as `--processes`, it supervises children that run this command again, instead of running the worker.
-- `_run_supervised` is the role of such a child. It runs only the worker.
-- `_run_reloading` and `_run_reloading_with_development_node` apply with DEBUG and a server to start. The process runs
-  only that server. This command runs again in a child, which is restarted whenever the code changes.
-
-`celery worker` subclasses the command (`contrib/celery/worker/program.py`). It overrides `start_libraries`, `run_node`,
-`run_worker`, `exit_status` and the methods that print.
+`celery worker` subclasses the command (`contrib/celery/worker/program.py`).
 """
 
 import logging
@@ -67,9 +62,8 @@ class Command(ServiceCommand):
         "With DEBUG and either node, restart the worker when the code changes."
     )
 
-    # Whether the command starts a server: that of NODE, or a development server if none is configured.
     starts_node = True
-    reloads = True  # With DEBUG, restart the worker when the code changes.
+    reloads = True
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="backend alias in TASKS")
@@ -107,7 +101,7 @@ class Command(ServiceCommand):
         # `as_command` makes the exit of the process wait for the worker's reports.
         with process_exit.as_command(self.exit_status) if is_program else nullcontext(), command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
-            supervised = SupervisedProcess.attach(processes)  # None unless a supervisor has started this process
+            supervised = SupervisedProcess.attach(processes)
             needs_development_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
             starts_development_node = self.starts_node and settings.DEBUG and needs_development_node
             if supervised is not None:
@@ -122,7 +116,6 @@ class Command(ServiceCommand):
     def _run_service(
         self, processes: ProcessOptions, options: dict[str, Any], *, is_development: bool, is_program: bool
     ) -> None:
-        """Start the health endpoint and, if it is this command's job, the server. Then serve until stopped."""
         node: AbstractContextManager[None]
         if is_development:
             node = self._using_development_node(options["backend"])
@@ -150,7 +143,7 @@ class Command(ServiceCommand):
             if notice:
                 self._warn(notice)
             guard_connections()
-            stop_with_reloader()  # If a reloader has started this process, it drains once that parent is gone.
+            stop_with_reloader()
             yield libraries
 
     @contextmanager
@@ -169,7 +162,6 @@ class Command(ServiceCommand):
             yield libraries
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
-        """Run the worker in this process until it has drained. Raises CommandError if attempts are left unfinished."""
         _require_finished(run_unsupervised(worker, json=options["json"]))
 
     def exit_status(self) -> int:
@@ -177,12 +169,10 @@ class Command(ServiceCommand):
         return 0
 
     def run_node(self, options: dict[str, Any]) -> AbstractContextManager[None]:
-        """Return a context manager that runs the server of NODE, if this command is to start one."""
         report = self._node_reporter(options)
         return production_node(options["backend"], report, starts=self.starts_node, is_burst=options["burst"])
 
     def _node_reporter(self, options: dict[str, Any]) -> Callable[[str], None]:
-        """Return the function that shows the server's progress. With `--json`, that goes to standard error."""
         return self._warn if options["json"] else self._report
 
     def _should_reload(self, options: dict[str, Any]) -> bool:
@@ -196,8 +186,7 @@ class Command(ServiceCommand):
         return is_development and self.starts_node and node_to_start(options["backend"]) is not None
 
     def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
-        """Start the server of NODE, and run this command again in a child process."""
-        guard_connections()  # It keeps database statements from hanging.
+        guard_connections()
         with production_node(alias, report):
             # The child has its own POSIX session, so it gets no SIGHUP from a closing terminal. This process must stop
             # it instead, unless SIGHUP is ignored, as under `nohup`.
@@ -208,14 +197,12 @@ class Command(ServiceCommand):
             sys.exit(status if status > 0 else 128 - status)  # A negative status is a signal. Report it as shells do.
 
     def _run_reloading_with_development_node(self, alias: str) -> None:
-        """Start a development server, and run this command again in a child process that has its credentials."""
         guard_connections()
         with self._development_node(alias) as environ:
             run_reloading(command_line(), connection.development_folder().parent, environ)
 
     @contextmanager
     def _using_development_node(self, alias: str) -> Iterator[None]:
-        """Start a development server, and give its credentials to this process and its children."""
         with self._development_node(alias) as environ:
             previous = {name: os.environ[name] for name in environ if name in os.environ}
             os.environ.update(environ)
@@ -256,7 +243,6 @@ class Command(ServiceCommand):
             yield {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url}
 
     def _report(self, message: str) -> None:
-        """Show a progress message. A subclass may also write it to a log."""
         self._print(message)
 
     def _print(self, message: str) -> None:
@@ -270,11 +256,7 @@ class Command(ServiceCommand):
     def _serve(
         self, service: ProjectService, processes: ProcessOptions, health: Health, options: dict[str, Any]
     ) -> None:
-        """Run the background jobs, and either the worker or the supervisor of the worker processes.
-
-        The first half prepares what all modes need. The second runs one mode: a supervisor, a worker with `--burst`, or
-        an ordinary worker. In each, a background job that keeps failing drains the worker or the supervisor.
-        """
+        """Run the background jobs, and either the worker or the supervisor, which drains if a job keeps failing."""
         with service.client:
             # This raises ConfigError for a database that Orbit must not take tasks from, such as a copy of production.
             admit_worker(guard_for(service.client.credentials, options["backend"]))
@@ -282,7 +264,7 @@ class Command(ServiceCommand):
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
             wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf  # how long to wait for Orbit
             service.apply_queue_limits(wait_seconds=wait_seconds)
-            service.watch_failures(wait_seconds=wait_seconds)  # It puts `on_failure` into effect before any task runs.
+            service.watch_failures(wait_seconds=wait_seconds)
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()
@@ -296,7 +278,6 @@ class Command(ServiceCommand):
                 is_draining=lambda: worker.is_draining,
             )
             release_connections()
-            # The health checks cover the worker, and the relay if it runs as a background job.
             with health.watching(worker=True, relay=has_relay and burst is None):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
@@ -307,7 +288,7 @@ class Command(ServiceCommand):
                     with in_background(*jobs, on_failure=supervisor.drain):
                         supervisor.run()
                 elif burst is not None:
-                    worker.on_beat = health.record_beat  # A beat shows that the worker's event loop still runs.
+                    worker.on_beat = health.record_beat
                     jobs.append(partial(burst.run, drain=worker.drain))
                     with (
                         in_background(*jobs, on_failure=worker.drain),
@@ -318,7 +299,7 @@ class Command(ServiceCommand):
                     worker.on_beat = health.record_beat
                     with (
                         in_background(*jobs, on_failure=worker.drain),
-                        service.discovering_tasks(worker),  # It adds tasks that the worker did not know at its start.
+                        service.discovering_tasks(worker),
                         service.serving(worker),
                     ):
                         self.run_worker(worker, options)
@@ -334,7 +315,6 @@ class Command(ServiceCommand):
             self._warn(f"new queues cannot be listed in {connection.development_credentials()}: {error}")
 
     def _run_supervised(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
-        """Run only the worker, as the child of a supervisor."""
         with self._prepared(options, runs_worker=True) as libraries:
             supervised.watch_supervisor()
             service = ProjectService(options["backend"], self._warn, libraries)
@@ -352,7 +332,6 @@ def _treat_sighup_as_sigterm() -> None:
 
 
 def _log_to_console(level: str) -> None:
-    """Apply `--loglevel`, and add a handler for the console unless the project has one."""
     root = logging.getLogger()
     root.setLevel(level)
     logging.getLogger("orbit_sdk").setLevel(level)
@@ -378,7 +357,6 @@ def _require_finished(unfinished: int) -> None:
 
 @contextmanager
 def command_errors() -> Iterator[None]:
-    """Turn the SDK's errors into exit statuses: 2 for a configuration error, 1 for any other."""
     try:
         yield
     except OrbitError as error:

@@ -32,11 +32,11 @@ class Command(BaseCommand):
         for option in ("--backend", "--settings", "--pythonpath"):  # Django has already applied the last two.
             parser.add_argument(option)
         end = argv.index("--") if "--" in argv else len(argv)
-        own, arguments = parser.parse_known_args(argv[2:end])  # `argv` begins with `manage.py orbit_cli`.
+        own, arguments = parser.parse_known_args(argv[2:end])
         self.handle(*arguments, *argv[end:], backend=own.backend)
 
     def handle(self, *args: str, backend: str | None, **options: Any) -> None:
-        project = Project(  # `program` is how the command's messages and hints spell its name.
+        project = Project(
             program=PROJECT_PROGRAM if backend is None else f"{PROJECT_PROGRAM} --backend {shlex.quote(backend)}",
             credentials=partial(_credentials, backend),
             command_line=command_line,

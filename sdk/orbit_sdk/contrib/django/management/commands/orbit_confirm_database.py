@@ -36,7 +36,6 @@ class Command(DatabaseCommand):
         if database is not None and database not in settings.DATABASES:
             raise CommandError(f"--database: DATABASES has no alias {database!r}", returncode=2)
         try:
-            # The guard is what has refused the project's database.
             guard = DevelopmentGuard(database) if _uses_development_server() else ProjectGuard(database)
             # It accepts the database that was refused last, and raises ConfigError if that has another ID.
             confirm_database(_namespace_of(backend), database_id, guard)
@@ -46,7 +45,6 @@ class Command(DatabaseCommand):
 
 
 def _uses_development_server() -> bool:
-    # Without a backend, the defaults decide, which `{}` stands for.
     options = [backend.options for backend in orbit_backends().values()] or [{}]
     return any(map(uses_development_node, options))
 

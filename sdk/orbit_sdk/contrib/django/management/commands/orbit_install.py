@@ -65,7 +65,6 @@ class Command(BaseCommand):
         # A missing NODE or PYTHON is already among the objections. Those tests only narrow the types.
         if objections or node is None or node.python is None:
             raise ConfigError(".\nAlso, ".join(objections))
-        # pip's requirement includes the driver for the server's database, which by default is of the project's kind.
         requirement = source.requirement(server_extras(node.database_url or derived_database().vendor, *extras))
         self.stdout.write(f"orbit: installing {requirement}")
         self.stdout.flush()
@@ -74,7 +73,6 @@ class Command(BaseCommand):
 
 
 def _objections_to_node(alias: str, node: NodeOptions | None) -> Iterator[str]:
-    """Yield the reasons why the backend's NODE option does not allow an installation."""
     if node is None or node.python is None:
         yield (
             f'TASKS[{alias!r}] has no NODE["PYTHON"] in its OPTIONS. Set it to the Python to create, such as '
@@ -84,5 +82,5 @@ def _objections_to_node(alias: str, node: NodeOptions | None) -> Iterator[str]:
         objection = objection_to_python(node.python)
         if objection:
             yield objection
-    if node is not None and not node.is_embedded:  # An embedded server is one that `manage.py orbit` runs.
+    if node is not None and not node.is_embedded:
         yield f'TASKS[{alias!r}] runs no server: it has NODE["URL"] but no NODE["DATABASE_URL"]'

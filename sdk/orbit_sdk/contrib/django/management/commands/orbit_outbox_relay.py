@@ -63,12 +63,12 @@ class Command(ServiceCommand):
         guard_connections()
         retention = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
         with (
-            stop_signals() as signals,  # a list to which each stop signal's number is added
+            stop_signals() as signals,
             command_errors(),
             serving_health(options["health_addr"]) as health,
             _client(options["backend"]) as client,
         ):
-            make_missing_queues(client)  # From now on, the client creates queues that do not exist.
+            make_missing_queues(client)
             guard = guard_for(client.credentials, options["backend"], options["database"])
             relay = Relay(
                 client,
@@ -96,8 +96,6 @@ class Command(ServiceCommand):
         health: Health,
         signals: list[int],
     ) -> None:
-        """Run the relay in the background until it fails, or until `signals` has received a stop signal."""
-
         def report(outcome: RoundResult | Exception) -> None:
             health.record_round(outcome, interval=interval)
             self._report(outcome)
@@ -110,12 +108,10 @@ class Command(ServiceCommand):
                 failed.wait(POLL_SECONDS)
 
     def _send_due(self, relay: Relay, retention: timedelta | None, signals: list[int]) -> None:
-        """Send the entries that are due, and then delete the sent ones that are older than `retention`."""
         while not signals:
             outcome = relay.run_once()
             self._report(outcome)
-            has_made_progress = outcome.seen != outcome.later  # Of the rows `seen`, `later` are still pending.
-            # A round also erases the arguments of some sensitive entries, so the loop continues while any remain.
+            has_made_progress = outcome.seen != outcome.later
             if not has_made_progress and not outcome.has_more_to_erase:
                 break
         while retention is not None and not signals:
@@ -145,7 +141,6 @@ def _check_options(options: dict[str, Any]) -> None:
 
 
 def _client(alias: str | None) -> AbstractContextManager[OrbitClient]:
-    """Return a context manager with the client of an alias in TASKS, or of the main one. Raises ConfigError."""
     options: dict[str, Any]
     options_by_alias = {name: backend.options for name, backend in orbit_backends().items()}
     if alias is None:

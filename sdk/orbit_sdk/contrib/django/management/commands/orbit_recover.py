@@ -1,14 +1,10 @@
 """`manage.py orbit_recover`: after a restore, runs the server's command of that name with the project's outbox.
 
 A restored Orbit database lacks the tasks that were accepted after the backup, but the outbox still has their entries.
-This command exports those entries to files, from which the server recovers the tasks. If the project runs its own
-server (a *node*, from the NODE option), the command passes the files on itself. Otherwise `--export` writes one file.
+This command exports those entries to files, from which the server recovers the tasks.
 
-Orbit refuses a project database that looks like a copy, because a copy of production would send production's tasks
-again. A restored database looks like a copy too. After a recovery, the command therefore tells the `ProjectGuard` to
-accept it.
-
-`alias` names a backend in TASKS, and `using` names the outbox's database.
+A restored project database looks like a copy, which Orbit refuses. After a recovery, the command therefore tells the
+`ProjectGuard` to accept it.
 """
 
 import json
@@ -90,8 +86,6 @@ class Command(DatabaseCommand):
             )
         node = nodes[alias]
         command = [*server_command(node), "orbit_recover", *flags, *_identity_arguments(node, guard)]
-        # The namespace for each destination whose server uses the same database. A node's `name` is
-        # APPLICATION/NAMESPACE.
         namespaces = {
             destination_of(name): other.name for name, other in nodes.items() if other.database_url == node.database_url
         }
@@ -102,12 +96,11 @@ class Command(DatabaseCommand):
                     _export(path, using, destination)
                     command.append(f"--outbox={namespace}={path}")
             environ = server_environment(node, node.port)
-            # The fingerprint identifies the project's outbox to the server.
             environ[OUTBOX_VARIABLE] = json.dumps([node.application, node.namespace, guard.outbox_fingerprint()])
             process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
         has_recovered = process.returncode in FINISHED_STATUSES and "--dry-run" not in flags and "--resume" not in flags
         if has_recovered:
-            guard.confirm()  # The project's restored database no longer counts as a copy.
+            guard.confirm()
         self.stdout.write(process.stdout, ending="")
         if process.returncode:
             message = (
@@ -118,7 +111,6 @@ class Command(DatabaseCommand):
 
 
 def _embedded_nodes() -> dict[str, NodeOptions]:
-    """Return the servers that the project runs, by alias."""
     nodes = {alias: node_options(backend.options) for alias, backend in orbit_backends().items()}
     return {alias: node for alias, node in nodes.items() if node is not None and node.is_embedded}
 

@@ -46,10 +46,6 @@ class Command(DatabaseCommand):
 
 
 def _server_command(alias: str, arguments: list[str]) -> tuple[Sequence[str], dict[str, str]]:
-    """Return the command line that starts the server's program, and its environment. Raises ConfigError.
-
-    Before `migrate`, it also creates Orbit's database if that is derived from the project's.
-    """
     backend = orbit_backends().get(alias)
     if backend is None:
         raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
@@ -59,7 +55,7 @@ def _server_command(alias: str, arguments: list[str]) -> tuple[Sequence[str], di
     )
     if node is None and settings.DEBUG and not uses_other_server:
         return DevelopmentNode(project_folder().name).server_command()
-    if node is None or not node.is_embedded:  # An embedded server is one that `manage.py orbit` runs.
+    if node is None or not node.is_embedded:
         raise ConfigError(f'TASKS[{alias!r}] has no NODE["DATABASE_URL"] in its OPTIONS')
     if node.is_derived and arguments[:1] == ["migrate"]:
         create_derived_database()

@@ -6,12 +6,8 @@ during a silence is always followed by another.
 While every entry is announced, the relay can poll less often. But a writer may not notify, for example if it dies after
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
-The relay calls the listener's `clear` before each round, `record_new_work` and `subscribe` after it, and then `wait`.
-
 A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
 entries, the next begins no sooner than GATHER_SECONDS later. Here, a notification counts as a wake-up.
-
-For that pacing, the relay calls `begin_round`, and after the round either `wait_after_work` or `wait_for_work`.
 """
 
 import logging
@@ -54,11 +50,11 @@ class Announcements(WakeUps):
         self._may_subscribe = uses_notifications(self._connection) and not is_pooled
         self._session: Any = None  # the driver's connection on which LISTEN was last tried
         self._subscription: notifications.Subscription | None = None
-        self._stop_socket: socket.socket | None = None  # becomes readable when the relay must stop
+        self._stop_socket: socket.socket | None = None
         self._round_began_at = self._silence_ends_at = -math.inf
         # The last two misses. `_receive` takes back the last one if its notification arrives just after the poll.
         self._missed_at = self._previously_missed_at = -math.inf
-        self._has_timed_out = False  # whether the last wait ended without an announcement
+        self._has_timed_out = False
         self._follows_silence = False  # whether a sender may have skipped a notification during the last wait
         self._has_found_work = False  # whether a round has found new work since the subscription began
         # Whether the relay listens for notifications, but began this round only because a wait timed out. Such a round
@@ -105,14 +101,13 @@ class Announcements(WakeUps):
         threading.Thread(target=_send_at_stop, args=(stopping, sender), name="orbit-relay-stop", daemon=True).start()
 
     def finish(self) -> None:
-        """Release what `watch` and `subscribe` have set up, when the relay stops."""
         if self._stop_socket is not None:
             self._stop_socket.close()
         self.unsubscribe()
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
         """Wait up to `seconds`. Return whether an announcement arrived, or a sender's silence may have hidden one."""
-        if self._stop_socket is None:  # `watch` was not called, so only wake-ups count.
+        if self._stop_socket is None:
             return super().wait(seconds, stopping)
         self.listen()  # Take the socket for wake-ups, if no other relay on this machine has it.
         self._has_timed_out = False
@@ -167,7 +162,6 @@ class Announcements(WakeUps):
 
 
 def _send_at_stop(stopping: threading.Event, sender: socket.socket) -> None:
-    """Write to the socket once `stopping` is set, which interrupts `Announcements.wait`."""
     # In a background job, `stopping` is a subclass of Event that takes a call of `wait` as proof that the job does not
     # hang. This thread waits all the time and would hide a hang of the relay, so it calls the plain method.
     threading.Event.wait(stopping)
@@ -200,14 +194,13 @@ class Pacer:
         self._is_saturated = is_saturated
         self._is_shared = is_shared
         self._is_announced = is_announced
-        self._began_at = 0.0  # when the latest round began, by the monotonic clock
-        self._follows_work = False  # whether the previous round sent something
-        self._was_woken = True  # whether a wake-up announced the current round
-        self._was_idle = False  # whether the previous round achieved nothing
+        self._began_at = 0.0
+        self._follows_work = False
+        self._was_woken = True
+        self._was_idle = False
         self._has_unannounced_work = False  # whether a poll has ever found work for which no wake-up came
 
     def begin_round(self) -> None:
-        """Note the start of a round, and consume the wake-ups that it answers."""
         self._began_at = time.monotonic()
         self._was_woken |= self._wake_ups.clear()
 
@@ -262,5 +255,4 @@ class Pacer:
         return min(self._interval, SHARED_POLL_SECONDS) if polls_for_standbys else self._interval
 
     def _left_of(self, seconds: float) -> float:
-        """Return how much is left of a pause that counts from the round's start and lasts at most `interval`."""
         return max(0.0, self._began_at + min(seconds, self._interval) - time.monotonic())

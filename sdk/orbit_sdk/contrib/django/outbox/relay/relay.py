@@ -46,22 +46,21 @@ POLL_SECONDS = 0.2  # how often an empty outbox is polled
 QUIET_SECONDS = 1.0  # how often the holder of the lease polls instead, while notifications are reliable
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
-STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby
-BOOKMARK_SECONDS = 1.0  # between two updates of the bookmark
+STANDBY_CHECK_SECONDS = 10.0
+BOOKMARK_SECONDS = 1.0
 
 STREAM_WAKE_UPS = 5  # This many wake-ups within STREAM_SECONDS are a stream.
 STREAM_SECONDS = 1.0
-STANDBY_SECONDS = 0.5  # between two reads of the lease
+STANDBY_SECONDS = 0.5
 
 
 class ProjectTable(OutboxTable):
     def __init__(self, using: str, destination: str) -> None:
         super().__init__(lambda: connections[using], destination, lambda: timezone.now())
         self._using = using
-        self._refresh_at = 0.0  # when the bookmark is next refreshed, by the monotonic clock
+        self._refresh_at = 0.0
 
     def refresh_bookmark(self) -> None:
-        """Update the bookmark on PostgreSQL, if that is due. A running relay calls this before each round."""
         if time.monotonic() < self._refresh_at or self.connection.vendor != "postgresql":
             return
         try:
@@ -109,7 +108,7 @@ class Relay:
         self._batch = batch
         self._before_round = before_round
         # When each periodic action is next due, by the monotonic clock.
-        self._look_ahead_at = 0.0  # the query of `_is_quiet`
+        self._look_ahead_at = 0.0
         self._standby_check_at = 0.0
 
     def run(
@@ -136,7 +135,7 @@ class Relay:
         with ExitStack() as cleanup, closing(Turns(_lease, wake_ups)) as turns:
             cleanup.callback(wake_ups.finish)
             if _lease is not None:
-                wake_ups.watch(stopping)  # Waits now end at PostgreSQL's notifications too.
+                wake_ups.watch(stopping)
             pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared, wake_ups.are_reliable)
             while not stopping.is_set():
                 try:
@@ -172,7 +171,6 @@ class Relay:
                     self._pause_after(result, pacer, turns, interval, is_quiet=is_quiet)
 
     def _pause_after(self, result: RoundResult, pacer: Pacer, turns: Turns, interval: float, *, is_quiet: bool) -> None:
-        """Wait until the next round should begin. There is no pause while more work is known to be due."""
         made_progress = result.seen > result.later
         is_backlog = made_progress and result.seen >= self._batch
         if is_backlog or result.has_more_to_erase or result.has_open_cancels:
@@ -189,7 +187,6 @@ class Relay:
 
         No wake-up announces a row that becomes due as time passes, such as a postponed entry or an erasure.
         """
-        # Once the query has found work, it is not repeated for QUIET_SECONDS.
         if time.monotonic() < self._look_ahead_at:
             return False
         has_work = self._table.may_have_work_within(QUIET_SECONDS)
@@ -198,7 +195,6 @@ class Relay:
         return not has_work
 
     def _skip_round(self) -> RoundResult:
-        """Do only the checks with which a round begins, and return an empty result."""
         self._before_round()
         self._orbit.begin_round()
         return RoundResult()
@@ -287,7 +283,6 @@ class Turns:
         return math.inf if self._lease is None else self._lease.seconds_until_due
 
     def is_shared(self) -> bool:
-        """Return whether the relays of several processes want the lease."""
         return self._lease is not None and self._lease.is_shared
 
     def wait_for_turn(self, stopping: threading.Event) -> bool:
@@ -314,7 +309,6 @@ class Turns:
             self._lease.refresh()
 
     def record_failure(self, error: Exception | None = None) -> None:
-        """Stop receiving wake-ups, and let another relay take the lease, because this one's round has failed."""
         self._wake_ups.close()
         if self._lease is not None:
             self._lease.record_failure(error)
@@ -325,7 +319,6 @@ class Turns:
             self._lease.close()
 
     def _wait_for_lone_wake_up(self, seconds: float, stopping: threading.Event) -> bool:
-        """Wait up to `seconds`, and return whether a wake-up arrived that is not part of a stream."""
         ends_at = time.monotonic() + seconds
         while self._wake_ups.wait(ends_at - time.monotonic(), stopping):
             self._wake_ups.clear()

@@ -48,7 +48,7 @@ class RemoteOrbit(Orbit):
     def begin_round(self) -> None:
         self.is_unreachable = False
         self.rejection: OrbitError | None = None  # why Orbit has refused a whole request, as for a wrong credential
-        self._probe_was_answered: bool | None = None  # None until this round has sent a probe
+        self._probe_was_answered: bool | None = None
 
     def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
         release_pooled_connections()
@@ -131,7 +131,6 @@ class RemoteOrbit(Orbit):
 
 
 def describe(error: OrbitError) -> tuple[str, str]:
-    """Return the code and the message to store for an error."""
     if isinstance(error, ApiError):
         return error.code, error.message
     return "INVALID_ARGUMENT" if isinstance(error, InvalidRequest) else type(error).__name__, str(error)

@@ -29,7 +29,7 @@ _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 
 
 def options_of(task: Task) -> TaskOptions:
-    """An annotation changes only the options that it names. Raises ConfigError."""
+    """Return the task's options. An annotation changes only those that it names. Raises ConfigError."""
     try:
         options = TaskOptions(**_merged(task))
         options.check_for(task.run, takes_context=False)
@@ -50,7 +50,7 @@ def submission_options(task: Task) -> TaskOptions:
 
 
 def is_sensitive(task: Task) -> bool:
-    """Validate no other option, because a mistake in a chain's later task must not keep the first from being sent."""
+    """Read only this option, because a mistake in a chain's later task must not keep the first from being sent."""
     for orbit_options in reversed(internals.values_of(task, "orbit")):
         if isinstance(orbit_options, Mapping) and "sensitive" in orbit_options:
             return bool(orbit_options["sensitive"])

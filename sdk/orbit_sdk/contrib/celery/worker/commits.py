@@ -93,7 +93,7 @@ class Commit:
 
 
 def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object) -> None:
-    """An invalid errback must not undo the outcome."""
+    """Send errbacks in a savepoint, because an invalid one must not undo the outcome."""
     try:
         with transaction.atomic(using=entries.database()):
             send(*args, **kwargs)

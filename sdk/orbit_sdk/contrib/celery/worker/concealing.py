@@ -72,7 +72,7 @@ def _hidden_values(request: Request) -> Iterator[str]:
 
 
 def _mask_data(record: logging.LogRecord) -> bool:
-    """Celery's tracer repeats the exception and its traceback in the record's `data`."""
+    """Mask the record's `data`, in which Celery's tracer repeats the exception and its traceback."""
     if masks_logging() and hasattr(record, "data"):
         record.data = masked_json(record.data)
     return True

@@ -100,7 +100,6 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
 
 
 def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
-    """Return None if the task may run."""
     # Celery's `expires` only prevents a start. It is checked here, because a deadline in Orbit stops running tasks too.
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
@@ -125,7 +124,7 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
-    """A revoke or a purge does not apply to a replay that was made later."""
+    """Return whether a revoke or a purge applies. Neither does to a replay that was made later."""
     revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
     if revoked_at is None:
         return False
@@ -147,7 +146,7 @@ def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> floa
 
 
 def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
-    """If Orbit knows of the retry, an early start means that an operator has asked for it."""
+    """Return whether Orbit knows of the retry, so that only an operator can have started it early."""
     # A worker before 1.8.0 did not record which attempt sent the retry, so the previous one is assumed.
     sent_by = deliveries.attempt_that_retried(delivery) or ctx.attempt - 1
     attempts = AttemptState(ctx).publisher.client.task_attempts(ctx.task.task_id)
@@ -164,7 +163,6 @@ def _announce(request: Request) -> None:
 
 
 def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> object:
-    """Return the result, or raise the exception that makes Orbit fail, cancel or suspend the task."""
     if ending.state in (State.SUCCESS, State.IGNORED):
         return ending.outcome
     if ending.state in (State.REVOKED, State.MOVED):
@@ -178,7 +176,7 @@ def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> objec
 
 
 def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
-    """A worker cannot report CANCELED unasked, but Orbit cancels a task that is suspended after a request to cancel."""
+    """Request a cancel, and suspend the task, which Orbit then cancels. A worker cannot report CANCELED unasked."""
     try:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome, children=False)
     except PermissionDenied as error:
@@ -217,6 +215,6 @@ def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
 
 @contextmanager
 def _with_tenant(request: Request, ctx: Context, payload: Any) -> Iterator[None]:
-    """A reconcile function runs outside the tracer, whose signals would activate the tenant."""
+    """Activate the tenant for a reconcile function, which runs without the tracer's signals."""
     with tenants.activated(request, ctx), tenants.activated_by_headers(request):
         yield

@@ -166,7 +166,7 @@ def _requeue(ctx: Context) -> None:
 
 
 def _was_running(ctx: Context) -> bool:
-    """If not, the task has not begun, or has stored an outcome that the next attempt reports without running it."""
+    """Return whether the function was running. If not, it has not begun, or has stored its outcome."""
     row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
     try:
         with own_statements(), read_committed():

@@ -31,7 +31,7 @@ _request_log = logging.getLogger("celery.worker.request")
 
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
-    """Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
+    """Build the request. Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
     kombu_message = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
         request = Request(kombu_message, app=task.app, task=task, hostname=this_worker().hostname)
@@ -44,13 +44,13 @@ def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
 
 
 def request_without_body(task: Task, message: Message) -> Request:
-    """This is enough to store an unreadable message's result."""
+    """Build a request that is enough to store an unreadable message's result."""
     empty: tuple[object, ...] = ((), {}, {})
     return Request(message.as_kombu([]), app=task.app, task=task, body=empty, decoded=True)
 
 
 def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
-    """An earlier success has sent the chain and the callbacks, and a chord has counted any earlier ending.
+    """Drop what an earlier success has sent, and the chord that has counted an earlier ending.
 
     If the chord's member is a chain, a failure has been counted for its later steps too.
     """
@@ -152,7 +152,7 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
 
 
 def log_received(request: Request) -> None:
-    """The project may have replaced the format."""
+    """Log the receipt in Celery's format, which the project may have replaced."""
     if _strategy_log.isEnabledFor(logging.INFO):
         arguments = {"args": request.argsrepr, "kwargs": request.kwargsrepr}
         data = {"id": request.id, "name": request.name, "eta": request.eta, **arguments}

@@ -43,9 +43,9 @@ class Run(Trace):
         self._options = options
 
     def to_end(self) -> Ending:
-        """Raises Unknown if a retry or a replacement could not be stored, because its message exists only in this
-        process.
+        """Run the task, and return its ending.
 
+        Raises Unknown if a retry or a replacement could not be stored, because its message exists only in this process.
         The synchronizer can store any other ending later, from the attempt's report to Orbit.
         """
         try:
@@ -63,7 +63,7 @@ class Run(Trace):
         return ending
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """Only log a failure, because nothing depends on STARTED or RETRY."""
+        """Store STARTED or RETRY. A failure is only logged, because nothing depends on them."""
         connection = connections[entries.database()]
         try:
             # A savepoint keeps a failure from breaking the task's transaction.
@@ -123,7 +123,7 @@ class Run(Trace):
 
     @property
     def _retries_failures(self) -> bool:
-        """`acks_late` and `atomic` repeat a task only after a crash."""
+        """Whether Orbit retries an error. `acks_late` and `atomic` repeat a task only after a crash."""
         return self._options.retry is not None and self._options.retry.mode == RetryMode.SAFE
 
     def _has_attempts_left(self) -> bool:
@@ -135,7 +135,7 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """If this gives up, Orbit still gets the outcome, and the synchronizer passes it on to Celery later."""
+        """Write the commit, with retries. If they fail, the synchronizer later passes the outcome on to Celery."""
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]

@@ -60,10 +60,7 @@ def watching(request: Request, reference: str, started_at: float | None = None) 
 
 
 def review() -> dict[str, tuple[float, int]]:
-    """Log the hooks that have passed their time limit, and return the deliveries whose hooks are slow.
-
-    The result has the task's start time and process ID for each reference.
-    """
+    """Log the hooks that have passed their limit. Return the start time and PID of slow ones, by reference."""
     now, slow = time.time(), {}
     for watch in _watches.copy():
         if now >= watch.ends_at:
@@ -78,7 +75,7 @@ def review() -> dict[str, tuple[float, int]]:
 
 
 def _limit_of(request: Request) -> float:
-    """Invalid limits are skipped, because a task that has failed for such a limit still calls its hooks."""
+    """Return the first valid time limit. A task that has failed for an invalid one still calls its hooks."""
     hard, soft = request.time_limits or (None, None)
     task, worker = request.task, this_worker()
     limits = (hard, task.time_limit, worker.time_limit, soft, task.soft_time_limit, worker.soft_time_limit)

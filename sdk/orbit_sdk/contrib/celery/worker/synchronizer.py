@@ -65,7 +65,7 @@ _PAUSES = {
 
 
 class Synchronizer:
-    """A lease lets one worker at a time run this job, but it is safe if several do."""
+    """Runs the rounds. A lease lets one worker at a time do so, but it is safe if several do."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app
@@ -197,7 +197,7 @@ class Synchronizer:
         return True
 
     def _reference_if_never_begun(self, ending: Ending) -> str | None:
-        """If a task was canceled before any attempt, only its payload leads to its delivery."""
+        """Return the reference in the payload, which alone leads to the delivery of a task that never began."""
         if ending.event_type is not EventType.SUCCEEDED:
             with suppress(NotFound):  # The task was pruned.
                 return reference_in(task_with_payload(self._client, ending.task_id).payload)
@@ -223,7 +223,6 @@ class Synchronizer:
     def _settle_delivery(self, reference: str, check_at: float) -> None:
         row = Delivery.objects.filter(reference=reference)
         claimed_until = time.time() + CLAIM_SECONDS
-        # The update finds no row if another synchronizer, or a new ending, has changed `check_at`.
         is_claimed = row.filter(check_at=check_at).update(check_at=claimed_until)
         if not is_claimed:
             return
@@ -263,5 +262,5 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """A delivery with a sensitive message still needs checks, to be deleted once Orbit has erased the payload."""
+    """Return whether no more checks are needed. A sensitive message is deleted once Orbit has erased the payload."""
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

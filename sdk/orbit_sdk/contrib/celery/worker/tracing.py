@@ -62,7 +62,7 @@ class Trace(abc.ABC):
         self.retry_of: Fail | None = None  # the cause of a retry that the task has sent
         self._phase = _Phase.TRACER
         self._ending: Ending | None = None
-        self._own: list[Outgoing] = []  # retries and replacements
+        self._own: list[Outgoing] = []
         self._successors: list[Outgoing] = []
         # For each chord among the successors, the call that makes the result backend begin to count its members.
         self._chords: list[Callable[[], object]] = []
@@ -124,7 +124,6 @@ class Trace(abc.ABC):
         return value
 
     def _watch_hooks(self) -> None:
-        """Start timing the hooks, or restart that."""
         self._hook_watch.close()
         self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
 
@@ -148,7 +147,7 @@ class Trace(abc.ABC):
         return True
 
     def _defer_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-        """django-celery-results cannot create a counter twice, so it must not outlast a run that is not committed."""
+        """Defer a chord's counter until the commit, because django-celery-results cannot create it twice."""
         if self._phase is _Phase.RETURNED and uses_orbit(self._request.app):
             self._chords.append(partial(apply_chord, *args, **kwargs))
         else:
@@ -204,7 +203,7 @@ class Trace(abc.ABC):
             self._fail(error)
 
     def _end_with_retry(self, retry: Any, store: Callable[[], object]) -> None:
-        """A retry in the same queue is a wait of the same task, so it cannot start before this attempt has ended."""
+        """Commit a retry. In the same queue it is a wait of the same task, so it starts only after this attempt."""
         sent_retry = self._last_retry()
         # `chord_unlock` retries itself until its chord's members have ended. That is no failure to record.
         is_chord_poll = self._request.type == CHORD_UNLOCK and retry.exc is None
@@ -234,7 +233,6 @@ class Trace(abc.ABC):
         requests.log_failure_outside_tracer(self._request, error)
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
-        """Commit the ending with the deferred messages and `store`, or raise _NotCommitted."""
         successors, chords = (self._successors, self._chords) if ending.state is State.SUCCESS else ([], [])
         # A retry in the same queue is stored in the delivery, and is not sent as a new task.
         messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not ending.retry]

@@ -1,14 +1,16 @@
 """The Python SDK for Orbit: an HTTP client, a worker, and decorators for defining tasks.
 
     contract   messages, rules and limits, which the server shares
-    client     the HTTP clients
+    client     the HTTP clients, with the requests and responses in `models`, and their JSON in `encoding`
     cli        the command `orbit`
     tasks      what Django tasks and the tasks of an `app` have in common
     worker     runs tasks
     testing    test helpers, on the in-memory server in `simulation`
     contrib    the integrations with Django, Celery and Sentry
 
-Throughout the SDK, a larger priority value is more urgent.
+Throughout the SDK, a *node* is a server, a *plan* is a schedule, and a larger priority value is more urgent. A
+namespace's *policy* is STRICT, under which a higher priority always goes first, or AGED, under which it only gives a
+task a head start.
 """
 
 from orbit_sdk.contract.version import VERSION as __version__

@@ -79,7 +79,6 @@ def _variable(environ: Mapping[str, str] | None, name: str) -> str:
 
 
 def _checked_url(text: str) -> str:
-    """Return the base URL with a lower-case scheme and no trailing slash. Raises ConfigError."""
     scheme, separator, rest = _trimmed(text).partition("://")
     if not separator or scheme.lower() not in ("http", "https"):
         raise ConfigError(f"the URL must begin with http:// or https://, not {text!r}")
@@ -158,7 +157,7 @@ class Credentials:
             return self.queues[queue]
         except LookupDenied as denied:
             raise self.lookup_denied(queue, place=place) from denied
-        except KeyError:  # It is not a known name, so it may be an id.
+        except KeyError:
             if is_id(queue):
                 return queue
         reason = f"{queue!r} is not a queue id or a known queue name; known names: {self._known_names}"

@@ -82,10 +82,7 @@ class WaitTimeout(OrbitError, TimeoutError):
 
 
 def whole_wait_timeout(last: WaitTimeout, seconds: float) -> WaitTimeout:
-    """Return the error for a wait of `seconds` in all. Internal to the SDK.
-
-    A long wait consists of several shorter ones. `last` is the error of the final one, and has only its duration.
-    """
+    """Return the error for a wait of `seconds` in all, from the error of the last of its shorter waits."""
     return WaitTimeout(last.task_id, last.state, seconds, held_back_by=last.held_back_by, waits_for=last.waits_for)
 
 

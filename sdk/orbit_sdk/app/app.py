@@ -68,12 +68,10 @@ class App(AppClient):
             raise ConfigError(f"App takes a Config, such as App(Config(default_queue=…)), not {config!r}")
         super().__init__(config or Config(), client)
         self.config.check()
-        # The keys have the form "name@version".
         self.tasks: dict[str, AppTask[Any, Any]] = {}
         # Orbit records which App owns a schedule. The name of the module that creates the App helps to identify it.
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
 
-    # The overloads only tell a type checker what kind of task results. `task_types.py` explains them.
     @overload
     def task(
         self, function: TakesCtx[C, P, Never], /, **options: Unpack[DecoratorOptions]
@@ -233,7 +231,6 @@ class App(AppClient):
             late_results=self.config.late_results,
         )
         self.register(worker.handlers)
-        # In the background, the worker declares the App's schedules to Orbit, and submits its follow-up tasks.
         source = app_source(self, self._module_name)
         schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
         worker.background.append(schedules.run)

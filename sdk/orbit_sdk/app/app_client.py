@@ -24,7 +24,7 @@ class AppClient:
         self.config = config
         self._client = client
         self._has_given_client = client is not None
-        self._uses_project = False  # whether `_client` has the credentials of a Django project
+        self._uses_project = False
         self._locks: dict[int, threading.Lock] = {}  # by process ID
 
     @property
@@ -52,10 +52,6 @@ class AppClient:
         return client
 
     def _own_client(self) -> OrbitClient:
-        """Return the client that was passed in, or build one on first use.
-
-        Without credentials in the code or the environment, `Credentials.from_env` uses those of a Django project.
-        """
         with self._lock:
             if self._client is None:
                 self._uses_project = not self._has_own_credentials
@@ -65,11 +61,7 @@ class AppClient:
 
     @property
     def _has_own_credentials(self) -> bool:
-        """Whether the App's credentials come from code or from the environment, and not from a Django project.
-
-        Unlike `has_own_client`, this also counts the environment. Once `_client` has been built from the environment,
-        the answer stays True even if the variables are removed.
-        """
+        """Whether the App's credentials come from code or from the environment, and not from a Django project."""
         in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
         was_built_with_own = self._client is not None and not self._uses_project
         return self.has_own_client or in_environment or was_built_with_own

@@ -3,14 +3,11 @@
     chain(fetch.s(url), parse.s(), store.s()).delay()
     chord(group(price.s(line) for line in lines), total.s()).delay()
 
-A flow is submitted as one task (`orbit.flow`) that any worker of the queue can run. Its parts run as child tasks.
+A flow is submitted as one task (`orbit.flow`) that any worker of the queue can run. Its parts run as child tasks. They
+are all checked first, because a mistake would otherwise show only after earlier parts have run.
 
-A *part* is a `Signature` (one call of a task) or a nested `Flow`. `Flow.apply_async` checks all parts first, because a
-mistake would otherwise show only after earlier parts have run. It then converts the parts to JSON with their method
-`part`, and submits that as the payload.
-
-A child task that names no fairness key gets the key of its parent. So if the caller gives the whole flow a key, the
-parts must leave out their own. The parameter `inherits_key` is True in that case.
+A child task that names no fairness key gets the key of its parent. So if the caller gives the whole flow a key
+(`inherits_key`), the parts must leave out their own.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -76,8 +73,7 @@ class Signature:
         part = {
             "handler": task.name,
             "handler_version": task.version,
-            # With the outbox, this is the queue's name, and the flow's worker looks up the ID. A lookup here could need
-            # a request to Orbit, which the outbox is meant to avoid. Without the outbox, it is the ID.
+            # With the outbox, the flow's worker looks up the ID, because a lookup here could need a request to Orbit.
             "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
             "args": marked([stored(value, "args") for value in self.args]),
             "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),
@@ -136,7 +132,6 @@ class Flow:
         return part if self.then is None else {**part, "then": self.then.part(priority_of, inherits_key=inherits_key)}
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
-        """Check the arguments of every part. `follows` means that this flow receives the result of an earlier part."""
         for position, member in enumerate(self.parts):
             member_follows = follows or (self.kind == "chain" and position > 0)
             member._check_arguments(follows=member_follows, inherits_key=inherits_key)
@@ -145,8 +140,7 @@ class Flow:
 
     def _check_length(self, *, has_deadline: bool) -> None:
         """Raises InvalidRequest for a flow that would exceed a limit after some of its parts have run."""
-        # The flow's task records a step for each part of a chain, or two if the chain has a deadline. A task can record
-        # at most `STEPS_MAX` steps, which limits the chain's length. Groups and chords have a limit of their own.
+        # The flow's task records a step for each part of a chain, or two if the chain has a deadline.
         if self.kind != "chain":
             what, parts_max = self.kind, GROUP_PARTS_MAX
         elif has_deadline:
@@ -162,7 +156,6 @@ class Flow:
     def _restored_result(self, result: Any) -> Any:
         if self.kind == "group":
             return [member._restored_result(item) for member, item in zip(self.parts, result, strict=True)]
-        # The result of a chain or a chord is that of the part that runs last.
         last = self.then or next(reversed(self.parts), None)
         return result if last is None else last._restored_result(result)
 
@@ -232,16 +225,12 @@ class Flow:
         call = Outgoing(*builder.key((), {}, payload, for_outbox=first.app.config.outbox), template, payload)
 
         def legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-            """Build what earlier releases sent for this flow.
-
-            Those releases did not mark Decimals, and gave each part only the priority that its task declares.
-            """
+            """Build what earlier releases sent: unmarked Decimals, and only the priority that each task declares."""
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return [replace(task, payload=shortened({"flow": flow}), priority=priority)]
 
         # A flow has no definition that a deploy could change, so each of its options counts as the caller's.
         definition = Definition(overridden=OPTIONS, other_forms=legacy_forms)
-        # If the flow is sensitive, its arguments are masked in the reports about an exception from this block.
         with masking_errors(flow_json, when=base.sensitive):
             handle = send(first.app, call, definition)
         handle._restore = self._restored_result
@@ -270,7 +259,6 @@ class Flow:
             check_before_sending(app, submission)
 
     def _look_up_queues(self) -> None:
-        """Find the IDs of the parts' queues. With the outbox, the flow's worker does that."""
         for app, queue in {(task.app, task.queue) for task in self.tasks if not task.app.config.outbox}:
             look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
 
@@ -302,10 +290,7 @@ def _common_fairness_key(flow: Mapping[str, Any]) -> str | None:
 
 
 def _fairness_keys(part: Mapping[str, Any]) -> Iterator[str | None]:
-    """Yield the fairness key of each signature in a part's JSON.
-
-    A signature has the member `handler`. A flow is `{kind: [part, …]}`, and a chord also has `"then": part`.
-    """
+    """Yield the fairness key of each signature in a part's JSON."""
     if "handler" in part:
         yield part.get("fairness_key")
         return

@@ -1,8 +1,4 @@
-"""App settings. An out-of-range value raises an error when the App is created; it is never clamped.
-
-A namespace's *policy* decides the order of its tasks. Under STRICT, a higher priority always goes first, and queues can
-have weights. Under AGED, waiting raises a task's urgency, and queues have no weights or default priorities.
-"""
+"""App settings. An out-of-range value raises an error when the App is created; it is never clamped."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -125,7 +121,6 @@ class Config:
 
     def checked_priority(self, priority: object, what: str) -> int | None:
         """Return `priority` if it is None or in range. Otherwise, raise ConfigError."""
-        # If the policy is unknown, the wider range, that of STRICT, applies.
         lowest, highest = PRIORITY_RANGES[self.policy or Policy.STRICT]
         return None if priority is None else checked_integer(priority, what, lowest, highest)
 

@@ -40,7 +40,6 @@ class AppFollowUps:
             _log.warning("This worker cannot watch for failures yet: %s. It will retry.", error)
 
     def run(self, stopping: threading.Event) -> None:
-        """Check for endings until `stopping` is set. A persistent failure is logged once, and retried."""
         for warning in self._warnings:
             _log.warning("%s", warning)
         pause, last_failure = 0.0, None
@@ -85,11 +84,9 @@ def follow(
 
 
 def _request(cause: Cause, task: AppTask[Any, Any], follow_up: AppTask[Any, Any]) -> SubmitTask:
-    # The stored arguments are JSON, and two kinds must be converted back.
-    # 1. Tuples and enum members were stored as lists and plain values. The ended task's annotations restore them.
+    # The ended task's annotations restore tuples and enum members. The follow-up task's annotations convert the values
+    # that `typed` lists, such as UUIDs.
     args, kwargs = task._restored_arguments(cause.payload["args"], cause.payload["kwargs"])
-    # 2. Other values, such as a UUID, were stored as text, and `typed` lists their positions and names. This wraps each
-    # in a marker, which `readable_arguments` converts to the type in the follow-up task's annotation.
     args, kwargs = wrapped_arguments(args, kwargs, cause.payload.get("typed", ()))
     kwargs = follow_up_kwargs(cause, task._signature, follow_up._signature, args, kwargs)
     args, kwargs = follow_up._types.readable_arguments(args, kwargs)

@@ -60,8 +60,7 @@ class TaskHandle[R](Controls):
     It inherits the methods that act on the task, such as `cancel`, from `Controls`.
     """
 
-    # Converts the stored result to the types in the task's return annotation. The task or flow sets this after it has
-    # submitted the call, and so does `App.get_result`.
+    # Converts the stored result to the types in the task's return annotation.
     _restore: Callable[[Any], Any] | None = None
     _key: str | None = None  # the call's idempotency key, which tells it from other calls that share its task
 
@@ -139,7 +138,6 @@ class TaskHandle[R](Controls):
         """The async form of `get`. It polls at least once a second, and occupies no thread between polls."""
 
         async def check() -> R:
-            # `get(0)` raises WaitTimeout while the task is unfinished, and `poll_task` then checks again.
             return await self._in_thread(lambda: self.get(0))
 
         return await poll_task(self.id, check, timeout)

@@ -1,7 +1,6 @@
 """Collects and changes the schedules of an App's tasks.
 
-A *plan* is the server's record of one schedule. A task has one plan for a cron expression or an interval in its
-`schedule` option, and one for each named `Schedule`. A plan's *aliases* are the names that it may have had before.
+A task has one plan for a cron expression or an interval in its `schedule` option, and one for each named `Schedule`.
 """
 
 import sys
@@ -27,7 +26,6 @@ lazy from orbit_sdk.app.tasks import AppTask
 
 
 def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
-    """The schedules of the app's tasks. `timezone` applies to tasks that do not set one."""
     scheduled = [task for task in app.tasks.values() if task.options.schedule]
     version_counts = Counter(task.name for task in scheduled)
     plans = []
@@ -58,7 +56,6 @@ def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
 
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
-    """Set the task's schedule `name`, or delete it for None."""
     # In a Django project, the default time zone is the project's. Django is optional, so it is not imported here.
     timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
     with task_name_in_errors(task.name):
@@ -81,21 +78,13 @@ def plan_of(
 
 
 def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
-    """Return every name that the task's plan may have had, with and without its version.
-
-    A rename of the task changes the plan's name. So does a second version with a schedule: `report` then becomes
-    `report@v1`, as `app_schedules` shows.
-    """
+    """Return every name that the task's plan may have had, before a rename or with another number of versions."""
     names = (*task.names, *(f"{name}@{task.version}" for name in task.names))
     return tuple(name for name in names if len(name) <= NAME_LENGTH_MAX)
 
 
 def app_source(app: App, module_name: str) -> str:
-    """Return the name under which the App owns its plans, such as `reports:app:default`.
-
-    It consists of the module that created the App, the variable that holds the App, and the default queue. A name that
-    is too long loses its beginning.
-    """
+    """Return the name under which the App owns its plans, such as `reports:app:default`."""
     if app.config.schedule_source is not None:
         return app.config.schedule_source
     members = getattr(sys.modules.get(module_name), "__dict__", {})

@@ -88,9 +88,8 @@ def policy_of_app(app: AppClient) -> Policy | None:
         return policy
     is_testing_in_memory = in_memory.orbit is not None
     if not is_testing_in_memory and app._client is None and not app._has_own_credentials:
-        # The App has no credentials yet, so `app.credentials` would use the Django project's. That could be the wrong
-        # namespace: `manage.py check` often runs without the environment variables that name the App's own server.
-        # So the policy counts as unknown.
+        # `app.credentials` would use the Django project's, which could be for another namespace: `manage.py check`
+        # often runs without the environment variables that name the App's own server.
         return None
     try:
         return app.credentials.policy
@@ -99,7 +98,6 @@ def policy_of_app(app: AppClient) -> Policy | None:
 
 
 def find(app: AppClient, result_id: str) -> Found:
-    """Look up a task by the `id` of its handle. Raises NotFound."""
     if app.config.outbox:
         return _outbox().find(app, result_id)
     task = app.client.get_task(result_id)

@@ -1,7 +1,6 @@
 """Checks and sets the time at which an App task or a flow should start.
 
-The server checks it too. But a task from an outbox reaches the server later, so its caller would not see the refusal.
-`HORIZON` is the furthest ahead that a task may start.
+The server checks it too, but the caller of a task in an outbox would not see the refusal.
 """
 
 from dataclasses import replace

@@ -1,12 +1,7 @@
 """Wraps a function as a task that can be called, submitted and run by a worker.
 
-On the caller's side, `apply_async` checks the arguments, builds a request and sends it. The request's payload is
-`{"args": […], "kwargs": {…}}`. An argument that JSON cannot express is converted, and the payload's member `typed` then
-lists its position or name. Decimals get a mark (`marked`), so that they are not decoded as floats.
-
-On the worker's side, `register` adds the task's *handler*: a wrapper that the worker calls with a context and a
-payload. The handler converts the arguments back, calls the function inside the App's middleware, and converts the
-result to JSON.
+The payload is `{"args": […], "kwargs": {…}}`. An argument that JSON cannot express is converted, and the payload's
+member `typed` then lists its position or name.
 """
 
 import inspect
@@ -53,8 +48,6 @@ if TYPE_CHECKING:
 
 
 class SubmitOptions(CallOptions, total=False):
-    """The keywords of `apply_async`."""
-
     priority: int | None
     delay: float | timedelta | None
     run_after: datetime | None
@@ -216,7 +209,6 @@ class AppTask[**P, R](Schedulable):
         except TypeError as error:
             raise ConfigError(f"the arguments of the schedule {schedule.name!r} do not fit: {error}") from None
 
-    # `Schedulable` provides `set_schedule` and its relatives, and they call the next two methods.
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
         change_schedule(self, name, schedule)
 
@@ -291,11 +283,7 @@ class AppTask[**P, R](Schedulable):
         return {name: marked(member) for name, member in payload.items()}
 
     def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError unless the function accepts the arguments.
-
-        Normally the signature decides. If a decorator supplies some arguments, the caller must pass only the rest. If
-        the App also has middleware, nothing is checked in that case.
-        """
+        """Raise TypeError unless the function accepts the arguments, apart from those that a decorator supplies."""
         if not self._parameters.differ_from_signature:
             self._signature.bind(*args, **kwargs)
         elif not self.app.config.middleware:  # Middleware could still add an argument that the decorators need.
@@ -329,10 +317,7 @@ class AppTask[**P, R](Schedulable):
         return self.options.load_reconcile(self.function, takes_context=self._takes_context)
 
     def _reconciler(self) -> execution.HandlerFunction | None:
-        """Wrap the reconcile function, if any, so that it gets the same arguments and middleware as the task.
-
-        A worker calls that function after a crash, to find out whether the interrupted attempt took effect.
-        """
+        """Wrap the reconcile function, if any, so that it gets the same arguments and middleware as the task."""
         if (reconcile := self.load_reconcile()) is None:
             return None
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
@@ -362,7 +347,7 @@ class AppTask[**P, R](Schedulable):
         if database := self.options.atomic:  # True for the default database, or the alias of another.
 
             def run_atomically(ctx: Context, payload: Any) -> Any:
-                may_repeat = partial(may_repeat_atomic, ctx, self.options)  # asked if an outage interrupts the task
+                may_repeat = partial(may_repeat_atomic, ctx, self.options)
                 with _with_tenant(ctx):  # Its `on_commit` callbacks need the tenant too.
                     return run_atomic_task(ctx, database, partial(run, ctx, payload), may_repeat=may_repeat)
 
@@ -372,7 +357,6 @@ class AppTask[**P, R](Schedulable):
         return lambda ctx, payload: run_or_wait(ctx, self.options, partial(run, ctx, payload))
 
     def _arguments_in(self, payload: Any) -> tuple[list[Any], dict[str, Any]]:
-        """Check the payload, and return its arguments with their types restored. Raises Fail."""
         has_expected_keys = isinstance(payload, dict) and payload.keys() - {"typed"} == {"args", "kwargs"}
         if not has_expected_keys or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
@@ -383,36 +367,28 @@ class AppTask[**P, R](Schedulable):
             self._check_arguments(payload["args"], payload["kwargs"])
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
-        # First convert the arguments that `typed` lists, such as UUIDs, to their annotated types. Then restore the
-        # tuples and enum members, which were sent as plain lists and values.
         args, kwargs = self._types.arguments(payload["args"], payload["kwargs"], typed)
         return self._restored_arguments(args, kwargs)
 
     @contextmanager
     def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
-        """Check the payload, restore its arguments and enter the middleware. Yield the function, ready to call."""
         args, kwargs = self._arguments_in(payload)
-        # This stores the arguments in `ctx`, where middleware may change them, and enters the middleware.
         with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
             context: list[Any] = [ctx] if self._takes_context else []
             yield partial(self.function, *context, *ctx.args, **ctx.kwargs)
 
     @contextmanager
     def _attempt_in_thread(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
-        """Like `_attempt`, with the task's tenant."""
         with _with_tenant(ctx), self._attempt(ctx, payload, middleware) as call:
             yield call
 
     def _stored_result(self, result: Any) -> Any:
-        """Convert the function's result to the JSON that Orbit stores."""
         return marked(self._types.stored_result(result))
 
     def _restored_result(self, result: Any) -> Any:
-        """Convert a stored result back to the type in the function's return annotation."""
         return self._types.with_tuples_and_enums(self._types.result(result), "return")
 
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """Restore the tuples and enum members that were sent as JSON."""
         return self._types.each(self._types.with_tuples_and_enums, args, kwargs)
 
 
@@ -428,12 +404,10 @@ def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
 def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:
     """Return a task's handler in a child process, which knows only the module of the task's function.
 
-    The task need not be a global of that module. So this looks for Apps: a global may be an App, or another task that
-    leads to its App. Each App that is found is searched for the task.
+    The task need not be a global of that module, so this searches each App to which a global leads.
     """
     for value in list(vars(import_module(module)).values()):
         app = value.app if isinstance(value, AppTask) else value
-        # `app` may be any global of the module. An App has the dict `tasks`, whose keys are `name@version`.
         tasks = getattr(app, "__dict__", {}).get("tasks")
         if isinstance(tasks, dict) and isinstance(task := tasks.get(f"{name}@{version}"), AppTask):
             return task.handler()

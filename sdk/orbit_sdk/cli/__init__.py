@@ -1,9 +1,7 @@
 """The entry point of the command `orbit`, which needs the package's optional dependencies `cli`.
 
-The *session* (`session.py`) is one run of the command line, with its client and its output. Its *project* is the Django
-project if the command runs as `manage.py orbit_cli`, and otherwise None.
-
-A *node* is a server, and a *plan* is a schedule. An *open step* has started and has no recorded result.
+The *session* is one run of the command line, with its client and its output. Its *project* is the Django project if the
+command runs as `manage.py orbit_cli`, and otherwise None. An *open step* has started and has no recorded result.
 """
 
 import io
@@ -14,12 +12,10 @@ from orbit_sdk.cli.project import Project
 
 
 def main() -> None:
-    """The console script."""
     sys.exit(run_command(sys.argv[1:]))
 
 
 def run_command(arguments: Sequence[str], project: Project | None = None) -> int:
-    """Run one command line and return its exit code. Without the `cli` dependencies, say so and return 2."""
     try:
         from orbit_sdk.cli.root import run
     except ModuleNotFoundError as error:

@@ -45,7 +45,6 @@ def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
 
 
 def read_batch_file(path: Path) -> list[BatchItem]:
-    """Read the items of a batch from `{"items": […]}`, from just the list, or from one item on each line."""
     data, name = _read_bytes(path), _name(path)
     lines = [(number, line) for number, line in enumerate(split_lines(data), 1) if line.strip()]
     if lines:
@@ -153,7 +152,6 @@ def _queue(task: dict[str, Any], place: str) -> str:
 
 
 def _with_upper_case(members: Any, *names: str) -> Any:
-    """Return a copy with the named choices in upper case. Values of the wrong type are left for validation."""
     if not isinstance(members, dict):
         return members
     # The exact type is compared, because a literal number is an instance of a subclass of str, and must stay a number.

@@ -72,7 +72,6 @@ def parse_count(text: str | None, option: str) -> int | None | Unset:
 
 
 def parse_rate(text: str | None, option: str) -> StartRate | None | Unset:
-    """Like `parse_count`, for a start rate. The server checks the ranges."""
     if text is None:
         return UNSET
     if text.strip().lower() == _NO_LIMIT:

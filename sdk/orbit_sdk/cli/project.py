@@ -10,8 +10,6 @@ PROJECT_PROGRAM = "python manage.py orbit_cli"
 
 @dataclass(frozen=True)
 class Project:
-    """What `manage.py orbit_cli` passes to the command line in place of the environment's configuration."""
-
     program: str  # what a user types before a command, to reach the same server
     credentials: Callable[[], Credentials]
     command_line: Callable[[], Sequence[str]]  # returns the arguments with which a worker starts copies of itself

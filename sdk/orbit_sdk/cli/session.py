@@ -1,7 +1,5 @@
 """The state that all commands share: the global options, the client, and how results are printed.
 
-A `Session` here is one run of the command line, and not a worker's session on the server.
-
 Where the terminal is too narrow for a table, each row is printed as a block, so that nothing is cut off.
 """
 
@@ -43,7 +41,7 @@ NOTHING = "-"
 class ExitCode(enum.IntEnum):
     OK = 0
     REFUSED = 1  # The server refused the request, or the task did not succeed.
-    USAGE = 2  # The arguments or the configuration are wrong.
+    USAGE = 2
     UNKNOWN = 3  # the outcome is not known, or not yet
 
 
@@ -90,14 +88,14 @@ class Session:
         return with_queue_lookup(credentials, timeout=self.timeout)
 
     def queue_name(self, queue_id: str) -> str:
-        name = self.credentials.queue_name(queue_id)  # This is the ID itself if the credentials do not list it.
+        name = self.credentials.queue_name(queue_id)
         is_in_credentials = name != queue_id
         if is_in_credentials or self.json:
             return name
         names = self._names_in_orbit
         if names is None:
             return name
-        if queue_id not in names:  # A deleted queue is not listed. Its name is fetched, and cached with the others.
+        if queue_id not in names:
             names[queue_id] = self._name_of_deleted_queue(queue_id)
         return names[queue_id]
 
@@ -137,7 +135,6 @@ class Session:
         return decode(self._transport.last.body, numbers=Numbers.LITERAL)["data"]
 
     def show(self, text: str, *, data: Any = None) -> None:
-        """Prints `text`; with `--json`, `data` instead, which by default is that of the last response."""
         if self.json:
             self.show_json(data)
         else:
@@ -147,7 +144,6 @@ class Session:
         print_json(self.last_data if data is None else data, sys.stdout)
 
     def show_table(self, headers: Sequence[str], rows: Rows, *, data: Any = None) -> None:
-        """Like `show`, with a table on a terminal and tab-separated lines anywhere else."""
         if self.json:
             self.show_json(data)
         elif self.console.is_terminal:
@@ -187,7 +183,6 @@ session = Session()
 
 
 def cell_text(value: object) -> str:
-    """Format a value as one line, with the characters escaped that a terminal would interpret."""
     if value is None:
         return NOTHING
     if isinstance(value, datetime):
@@ -196,7 +191,7 @@ def cell_text(value: object) -> str:
 
 
 def render_table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
-    """The rows for a terminal of `width` columns. A cell of Chinese text takes two columns a character."""
+    """Lay out the rows for a terminal of `width` columns, in which a Chinese character takes two."""
     texts = [[cell_text(cell) for cell in row] for row in rows]
     if not texts:
         return Text("nothing", style="dim")

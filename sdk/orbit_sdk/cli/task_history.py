@@ -23,14 +23,12 @@ def open_step(task: Task) -> str | None:
 
 
 def continue_command(task: Task, step: str) -> str:
-    """The command that resumes the task after `step`, with placeholders for what only the operator knows."""
     decision = f"--decision CONTINUE --step {shlex.quote(step)}"
     command = f"{session.program} task reconcile {task.task_id} --revision {task.revision}"
     return f"{command} {decision} --result JSON --reason TEXT"
 
 
 def lost_worker(task: Task) -> str | None:
-    """Describes how the task's last attempt was lost, or that it still runs without a lease. None if neither holds."""
     if not _may_have_lost_attempt(task):
         return None
     attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
@@ -75,7 +73,7 @@ def _describe_loss(task: Task, attempt: Attempt) -> str:
 
 def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
     """Describes the attempts that a timeout ended, by number. Such an attempt has no error of its own."""
-    durations = {}  # of the attempts that were stopped without an error, by number
+    durations = {}
     for attempt in attempts:
         if attempt.state in ("CANCELED", "LOST") and attempt.finished_at and not attempt.error:
             durations[attempt.attempt] = attempt.finished_at - attempt.started_at

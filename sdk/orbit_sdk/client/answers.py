@@ -17,7 +17,6 @@ OK_OR_CREATED = (200, 201)
 
 
 def one[T](kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
-    """Return a verifier that reads one object of type `kind` at `member`. Its attributes must match `requested`."""
     return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, requested))
 
 
@@ -47,11 +46,6 @@ def any_object(answer: Answer) -> None:
 
 
 def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
-    """Return a verifier for the response to a submission.
-
-    The receipt must belong to `key`, and agree with the task and the HTTP status. The task must match `requested`.
-    """
-
     def verify(answer: Answer) -> Accepted:
         returned_key = answer.member("idempotency_key", str | None)  # The API declares it optional.
         if returned_key not in (None, key):
@@ -62,8 +56,7 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
         required = {} if receipt.deduplicated and repeating_task_of(key) else requested
         if "queue_id" in required:
             _checked(receipt, "receipt", {"queue_id": required["queue_id"]})
-        # The status is 200 for a repeated submission and 201 for a new one. The member `task` may be null, but it must
-        # be present.
+        # The member `task` may be null, but it must be present.
         if receipt.deduplicated != (answer.status == 200) or "task" not in answer.data:
             raise UnverifiableResponse("the receipt, the status and the task are inconsistent")
         if task is not None:

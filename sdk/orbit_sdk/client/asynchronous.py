@@ -1,8 +1,4 @@
-"""The async client, which runs the methods of the blocking one on an async transport.
-
-Each method of `OrbitClient` returns the result of `self.call`, `self._drive` or an iterator such as `self._items`
-untouched. This class defines those as async, so the same method returns a coroutine or an async iterator here.
-"""
+"""The async client, which runs the methods of the blocking one on an async transport (see `resources`)."""
 
 import asyncio
 import inspect

@@ -29,7 +29,7 @@ class BlockingBase(BaseClient[Transport]):
 
     def close(self) -> None:
         """Close the client's connections."""
-        self._times_closed += 1  # Retry loops see this through `_close_detector`, and give up.
+        self._times_closed += 1
         self._transport.close()
 
     def __enter__(self) -> Self:
@@ -102,7 +102,7 @@ class BlockingBase(BaseClient[Transport]):
                 self.call(subscription.probe())
                 with closing(self._frames(subscription)) as frames:
                     for frame in frames:
-                        item = subscription.take(frame)  # None for a heartbeat or an unknown type of message
+                        item = subscription.take(frame)
                         if item:
                             yield item
             except OrbitError as error:

@@ -80,7 +80,6 @@ def _translated_errors(credentials: Credentials, subscription: Subscription) -> 
         if isinstance(error, InvalidStatus):
             headers = {name.lower(): value for name, value in error.response.headers.raw_items()}
             refusal = Response(error.response.status_code, headers, bytes(error.response.body or b""))
-            # Read the refused handshake as the response to an ordinary request. That raises the matching error, such as
-            # Unauthenticated.
+            # Reading the refusal as the response to an ordinary request raises the matching error.
             subscription.probe().read(refusal, subscription.numbers)
         raise ConnectionLost(f"no connection to /v1/events/connect: {str(error) or type(error).__name__}") from error

@@ -1,8 +1,4 @@
-"""Lets the methods of both clients accept the name of a queue that the credentials do not list.
-
-The credentials map names to IDs, and raise UnknownQueue for any other name. The client then lists the queues, adds
-their names to its credentials, and tries again.
-"""
+"""Lets the methods of both clients accept the name of a queue that the credentials do not list."""
 
 from collections.abc import Callable
 from functools import partial, wraps
@@ -30,7 +26,6 @@ def looks_up_queues[F: Callable[..., Any]](method: F) -> F:
             return method(self, *args, **kwargs)
         except UnknownQueue as unknown:
             lookup = fetch_queue_names(self, unknown)
-        # `lookup` has not started yet. The client runs it and then calls the method again, blocking or async.
         repeat_method = partial(method, self, *args, **kwargs)
         return self._drive_then(lookup, lambda: after_lookup(repeat_method))
 

@@ -1,14 +1,8 @@
 """Lets `Credentials.queue_id(name)` ask Orbit for the ID of a queue that the credentials do not list.
 
-The API takes queue IDs, and credentials map queue names to IDs. Plain credentials raise an error for any other name.
-A client's request methods catch that error and look the name up (`queue_lookup.py`). But Apps, the Django integration,
-workers and the command line also call `queue_id` directly, and some of them must create missing queues.
-
-Such code first installs a *lookup function* in the credentials, with `with_queue_lookup` or `make_missing_queues`. Both
-replace the map of names with a `QueueNames`, a dict that calls the function for a missing name and caches the result.
-If the result lacks the name too, `queue_id` raises InvalidRequest.
-
-`look_up_queue` and `look_up_again` run the lookup function that a client's credentials already have.
+A client's methods look such a name up themselves (`queue_lookup.py`). But Apps, the Django integration, workers and the
+command line also call `queue_id` directly, and some of them must create missing queues. Such code first installs a
+*lookup function* in the credentials, with `with_queue_lookup` or `make_missing_queues`.
 """
 
 import time
@@ -55,8 +49,7 @@ def make_missing_queues(client: OrbitClient) -> None:
             except AlreadyExists as exists:  # It is not visible to this credential, or was just created.
                 ids_by_name[name] = str(exists.detail("queue_id"))
             except PermissionDenied:
-                # The credential may not create the queue. If it could list the queues, the result lacks the name, and
-                # `queue_id` reports it as unknown. If it could not, the queue may exist, so the error must differ.
+                # If the credential could not list the queues either, the queue may exist, so the error must differ.
                 if not may_list:
                     raise LookupDenied(name) from None
         return ids_by_name

@@ -1,8 +1,4 @@
-"""Retries a request with backoff: a submit until its outcome is known, a long poll until the task ends.
-
-An error has `outcome_unknown` if it leaves open whether the server has carried out the request, as when the connection
-breaks. Only such errors are retried.
-"""
+"""Retries a request with backoff while its outcome is unknown, and repeats a long poll until the task ends."""
 
 import math
 import random
@@ -54,10 +50,7 @@ _AWAITED = {
 
 
 def jittered(failures: int, *, first: float, longest: float) -> float:
-    """Return the delay after `failures` consecutive failures (at least 1): capped exponential backoff with jitter.
-
-    The jitter shortens it by up to half, so that clients do not all retry at the same time.
-    """
+    """Return the delay after `failures` consecutive failures. Its jitter keeps clients from retrying together."""
     # The exponent is capped so that the power cannot overflow.
     ceiling = min(longest, first * 2.0 ** min(failures - 1, 32))
     return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
@@ -88,7 +81,6 @@ class RetryBackoff:
             raise error
         self._failures += 1
         delay = jittered(self._failures, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
-        # A `_Refusal` is an error that the server has sent, and it may say how long to wait.
         if isinstance(error, _Refusal) and error.retry_after is not None:
             delay = max(delay, error.retry_after)
         return min(delay, self.seconds_left)
@@ -173,9 +165,8 @@ def wait_timeout(task_id: str, task: Task, seconds: float) -> WaitTimeout:
 
 
 def awaited(waiting: Waiting) -> str | None:
-    """The words that follow "waiting for", or None if this version of the SDK does not know the reason."""
+    """Return the words that follow "waiting for", or None if the SDK does not know the reason."""
     detail = waiting.detail
-    # The task itself has asked to wait, and the detail says for what, as in "signal approved or its child tasks".
     if waiting.reason == "WAITS" and isinstance(detail, dict):
         signals = detail.get("signals", ())
         conditions = describe_wait(signals, children="children_left" in detail, until=detail.get("until"))

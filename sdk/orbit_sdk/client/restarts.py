@@ -1,9 +1,7 @@
 """Decides whether a client repeats a request that a server's restart has interrupted.
 
-A restart shows as a broken connection or a status 502 to 504. The client creates a `RestartRetries` for each call, and
-asks its `delay_after` after each error. Only a *safe* request is repeated: one that does no harm if it is sent twice.
-
-A request that a running task makes is retried for longer than others, because no user is waiting for it.
+Only a *safe* request is repeated: one that does no harm if it is sent twice. A request that a running task makes is
+retried for longer than others, because no user is waiting for it.
 """
 
 import math
@@ -44,9 +42,8 @@ _outages: dict[str, _Outage] = {}
 class RestartRetries:
     """Decides on the retries of one call.
 
-    Each call has its own time for retries. Outside a task, a call gets none once the outage has lasted for
-    `LONG_OUTAGE_SECONDS`. Otherwise, every web request would hang for `RETRY_SECONDS` until the outage ends, and all of
-    a web server's threads would be waiting.
+    Outside a task, a call gets none once the outage has lasted for `LONG_OUTAGE_SECONDS`. Otherwise, every web request
+    would hang for `RETRY_SECONDS`, and all of a web server's threads would be waiting.
     """
 
     def __init__(self, call: Call[Any], url: str, timeout: float, was_closed: Callable[[], bool]) -> None:
@@ -58,11 +55,9 @@ class RestartRetries:
         self._backoff: RetryBackoff | None = None
 
     def record_answer(self) -> None:
-        """Record that the server has answered, so that its next outage gets the full time for retries."""
         _outages.pop(self._url, None)
 
     def delay_after(self, error: OrbitError) -> float:
-        """Return the seconds to wait before a retry, or raise `error`."""
         if not _suggests_restart(error):
             # An ApiError is a response, so the server is up.
             if isinstance(error, ApiError):

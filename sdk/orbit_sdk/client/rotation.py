@@ -40,10 +40,7 @@ class TokenRotation:
         return OutgoingRequest(request, token, time.monotonic())
 
     def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
-        """Switch to the token of `fresh` and return the request to send. None if there is no new token to try.
-
-        The client calls this after a refusal, with the credentials that it has just read again.
-        """
+        """Switch to the token of `fresh` and return the request to send, or None if there is no new token to try."""
         if fresh.path is None:  # They do not come from a file, so they cannot have a new token.
             return None
         # This compares with the refused token and not the current one: another thread may have switched already.

@@ -1,7 +1,4 @@
-"""Warns about a task that keeps its worker slot while it waits for another task.
-
-A client that is used inside a task retries for longer (`restarts.py`), so clients also call `is_in_task`.
-"""
+"""Warns about a task that keeps its worker slot while it waits for another task."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -44,11 +44,7 @@ class Subscription:
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
-        """Return the HTTP request to send before each connection. Its result is not used.
-
-        Unlike the WebSocket handshake, a request makes the client find a running server and switch to a rotated token.
-        If the credential or the cursor is refused, it raises the usual error.
-        """
+        """Return the HTTP request to send before each connection, which raises for a refused token or cursor."""
         self._require_open()
         # Without task events, it must not matter that retention has deleted some after the cursor.
         return answers.events(self.cursor if self.events else NOW, limit=1, wait_ms=None)

@@ -1,15 +1,11 @@
 """Sends one HTTP request and reads its response. Nothing is ever sent twice.
 
 This module uses the transports of httpx2 directly. The client of httpx2 adds cookies, redirects, decoders and merged
-defaults. Orbit needs none of those, and they would take half of the time that a submit costs its caller.
+defaults. Orbit needs none of those, and they would take half of the time that a submit costs its caller. `HiddenFrames`
+removes the stack frames of httpx2 from tracebacks, because their variables hold the token.
 
-Each request is sent inside `HiddenFrames`, which removes the stack frames of httpx2 from tracebacks, because their
-variables hold the token. `Pools.route` chooses the connection pool. If too many long polls are open, it replaces the
-request with a plain read, and asks for a pause before that is sent.
-
-Each kind of request has its own connections, so that long and bulky ones never hold up short ones. A *long poll* asks
-the server to wait for a change. A *short poll* is the plain read that replaces it when too many are open. A *bulky*
-request has a large body or acts on many tasks. Every other request is *short*.
+Each kind of request has its own connections, so that long and bulky ones never hold up short ones. A *short poll* is
+the plain read that replaces a long poll when too many are open.
 """
 
 import asyncio
@@ -43,7 +39,7 @@ SHORT_POLLS_MAX = 4
 IDLE_CONNECTIONS_MAX = 20  # in each pool
 BULKY_BYTES = 64 * KIB
 SHORT_POLL_SECONDS = 1.0
-_BULK_ACTIONS = "/v1/tasks:"  # the prefix of paths such as /v1/tasks:cancel
+_BULK_ACTIONS = "/v1/tasks:"
 
 # For each scheme, the prefixes of the `*_PROXY` variables that apply. The first one that is set wins.
 _VARIABLES = {"http": ("http", "all", "ws"), "https": ("https", "all", "wss")}
@@ -93,7 +89,6 @@ class _Address:
         return Pools(partial(create, proxy=self._proxy, verify=context))
 
     def request(self, request: Request, *, timeout: float) -> httpx2.Request:
-        """Convert the SDK's request to one of httpx2. A long poll's wait is added to the timeout."""
         headers = [*self._headers, *((name.encode(), value.encode()) for name, value in request.headers.items())]
         headers.append((b"Authorization", f"Bearer {request.token or self._token}".encode()))
         if request.body is not None:

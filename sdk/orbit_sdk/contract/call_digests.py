@@ -1,8 +1,6 @@
 """Tells whether two uses of an idempotency key differ only in options, after the first task has been deleted.
 
 A digest is a hash of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
-
-Releases can derive different keys for `unique=True` from one call, which is no conflict.
 """
 
 import hashlib
@@ -27,7 +25,7 @@ def is_call(payload_members: Collection[str]) -> bool:
 
 
 def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
-    """`submission` must have its defaults filled in. `payload` has the canonical text of each member."""
+    """Return the digest. `submission` must have its defaults, and `payload` the canonical text of each member."""
     call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
     options = {name: submission.get(name) for name in OPTIONS}
     # Django's own priority is compared, because it can be converted to different priorities of Orbit.
@@ -43,7 +41,7 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
 
 
 def different_options(first: str | None, second: str | None) -> list[str] | None:
-    """Return None unless both digests are of the same call."""
+    """Return the options that differ, or None unless both digests are of the same call."""
     if first is None or second is None or first[:_CALL_DIGITS] != second[:_CALL_DIGITS]:
         return None
     different = []

@@ -45,5 +45,5 @@ def database_errors_in_one_line(command_error: type[Exception], *failures: type[
 
 
 def _one_line(error: BaseException) -> str:
-    """PostgreSQL's drivers start a line for each hint and each address tried."""
+    """Join the lines that PostgreSQL's drivers start for each hint and each address tried."""
     return " ".join(str(error).split())

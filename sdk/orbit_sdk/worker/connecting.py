@@ -1,10 +1,7 @@
 """Keeps a worker connected: opens each WebSocket, and carries frames between it and the protocol.
 
-A connection is *established* once the server has sent `welcome`. The *writer* is the asyncio task that sends the
-protocol's frames whenever it is woken.
-
-`Link.run` ends when the server confirms a drain with `drained`. A draining worker without a connection stops as soon as
-leaving would lose no result.
+The *writer* is the asyncio task that sends the protocol's frames whenever it is woken. `Link.run` ends when the server
+confirms a drain with `drained`. A draining worker without a connection stops as soon as leaving would lose no result.
 """
 
 import asyncio
@@ -234,7 +231,7 @@ class ConnectionFailure(Exception):
 
 
 class Connector:
-    """Calls `on_credentials` when it changes to another server or token."""
+    """Opens connections, and calls `on_credentials` when it changes to another server or token."""
 
     def __init__(
         self,
@@ -252,7 +249,7 @@ class Connector:
         self._log_event = log_event
         self._tried_urls: set[str] = set()
         self._reachable = True  # False once an outage was logged, so that it is logged only once.
-        self._old_urls: set[str] = set()  # The servers that were logged as too old, since the last `welcome`.
+        self._old_urls: set[str] = set()
         self._violations = 0
 
     async def open(self) -> ClientConnection:
@@ -292,7 +289,7 @@ class Connector:
         self._old_urls.clear()
 
     def on_failure(self, failure: ConnectionFailure) -> None:
-        """Raises WorkerRefused if reconnecting cannot help."""
+        """Handle a failed connection. Raises WorkerRefused if reconnecting cannot help."""
         if self._protocol.connection.is_server_too_old:
             self._log_old_server()  # The worker keeps trying, so that it starts after the server's upgrade.
             return
@@ -383,7 +380,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
-    """Return None if the response is not Orbit's, but for example a proxy's."""
+    """Return Orbit's reason for the refusal, or None if the response is not Orbit's, but for example a proxy's."""
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None

@@ -278,7 +278,6 @@ def _report_of_wait(suspended: Suspended) -> Report:
 
 
 def _retry_message(retry: Retry) -> str:
-    """Return the message of a Retry. If it was given none, name the exception that led to it."""
     cause = retry.__cause__ if retry.__suppress_context__ else retry.__context__
     if cause is None or retry.message != _RETRY_REQUESTED:
         return retry.message
@@ -332,7 +331,6 @@ def _masked_details(text: str) -> str:
 
 
 def clean_message(message: object) -> str:
-    """Make `message` valid for Orbit: at most 4096 characters, no U+0000, no lone surrogates."""
     text = printable(masked(message if isinstance(message, str) else text_of(message)))
     if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX:
         return text

@@ -175,7 +175,6 @@ class Intake:
         self._link.reconnect()
 
     def set_loop_blocked(self, is_blocked: bool) -> None:
-        """Stop announcing the coroutine handlers while their event loop is blocked, or announce them again."""
         if is_blocked != self.is_loop_blocked:
             self.is_loop_blocked = is_blocked
             if is_blocked:

@@ -75,7 +75,7 @@ class Runtime:
         self._handlers = handlers
         self._settings = settings
         self._was_connected = False
-        self._rest: asyncio.Event | None = None  # Setting it ends the long pause between two ticks of an idle worker.
+        self._rest: asyncio.Event | None = None
         self._events = EventQueue(log)
         self.log_event = self._events.emit
         self._pulse = Pulse(on_beat)

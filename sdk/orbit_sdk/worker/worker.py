@@ -334,7 +334,6 @@ class Worker:
         self.close()
 
     def _call_soon(self, action: Callable[[Runtime], None]) -> None:
-        """Call `action` in the worker's event loop, from any thread. Does nothing unless the worker is running."""
         runtime = self._runtime
         if runtime is not None:
             with suppress(RuntimeError):  # The loop has just been closed.
@@ -352,7 +351,6 @@ class Worker:
         return reserved
 
     def _profile(self) -> Profile:
-        """Return what the worker announces. Raises ConfigError if it cannot run its handlers."""
         if not len(self.handlers):
             raise ConfigError("a worker needs a handler: use @worker.handler(…)")
         for handler in self.handlers:
@@ -422,7 +420,6 @@ def _knowing_queue(credentials: Credentials, queue: str) -> Credentials:
 
 
 def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
-    """Return a queue's id. While a proxy answers in Orbit's place, retry for PROXY_OUTAGE_SECONDS."""
     backoff = RetryBackoff(PROXY_OUTAGE_SECONDS)
     while True:
         try:

@@ -50,12 +50,12 @@ def replay(
     if queue is None:
         raise BadParameter("--queue is required")
     has_limit = limit is not None
-    if all_ == has_limit:  # both or neither
+    if all_ == has_limit:
         raise BadParameter("pass exactly one of --all and --limit")
     if all_ and key is not None:
         raise BadParameter("--key requires --limit and cannot be used with --all")
     options: dict[str, Any] = {"states": state or None, "handler": handler, "tag": one_tag(tag), "priority": priority}
-    if limit is None:  # --all
+    if limit is None:
         items, data = _replay_all(queue, options)
     else:
         items = session.client.replay_tasks(_new_key() if key is None else key, queue, limit=limit, **options).items

@@ -283,7 +283,6 @@ app.command("resume-key")(resume_key)
 
 
 def hold_note(held: Queue | QueueKey) -> str:
-    """Return a note on the hold of a queue or key, to append to its state, or "" if it has none."""
     return "" if held.held_until is None else f" (held until {cell_text(held.held_until)})"
 
 

@@ -43,7 +43,6 @@ LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "cr
 
 
 def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
-    """Wait for a task, print it, and exit with the code for its state."""
     with session.spinner(f"waiting for {task_id}"):
         task = session.client.wait_task(task_id, timeout=timeout)
     session.show(_task_text(task))

@@ -1,11 +1,7 @@
 """`orbit worker`: run a worker from the command line.
 
-The command can start copies of itself with the same arguments, so `worker` first finds out which role its process has:
-
-- With `--reload`, the first process only watches files, and restarts a copy that takes one of the other roles.
-- With an option such as `--processes`, the process is a *supervisor*, and its children run the tasks.
-- A supervisor's child runs the worker, and reports to the supervisor.
-- Otherwise, the process runs the worker alone.
+With `--reload` or an option such as `--processes`, the command starts copies of itself with the same arguments. So
+`worker` first finds out which role its process has.
 """
 
 import logging

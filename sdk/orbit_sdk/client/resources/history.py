@@ -1,10 +1,4 @@
-"""The client's methods that read events, steps, attempts, logs and the numbers of children.
-
-`AsyncOrbitClient` reuses these methods, so each must return the result of `self.call` or of an iterator such as
-`self._items` untouched. `one(kind, member)` reads that member of the response as `kind`. `page` builds the call for a
-list's first page, and checks that each item has the values of its extra keywords. `@looks_up_queues` fetches the queue
-names and calls the method again if it meets an unknown one.
-"""
+"""The client's methods that read events, steps, attempts, logs and the numbers of children."""
 
 from collections.abc import Iterator, Sequence
 

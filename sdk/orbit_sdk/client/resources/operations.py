@@ -1,9 +1,6 @@
 """The client's methods for the lifecycle app's operation intents.
 
 An *operation intent* records a request to an upstream system, and `gid` is the caller's number for it.
-`AsyncOrbitClient` reuses these methods, so each must return the result of `self.call` or `self._items` untouched.
-`one(kind, member, **values)` reads that member of the response as `kind`, and checks that it has those values. A tuple
-such as `(201, 202)` lists the statuses that mean success.
 """
 
 from collections.abc import Iterator

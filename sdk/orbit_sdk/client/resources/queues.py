@@ -1,11 +1,4 @@
-"""The client's methods for queues, their fairness keys and their workers.
-
-`AsyncOrbitClient` reuses these methods, and its `call`, `_drive` and `_items` are asynchronous. So each method must
-return their result untouched.
-
-`one(kind, member, **values)` reads that member of the response as `kind`, and checks that it has those values. If a
-method gets an unknown queue name, `@looks_up_queues` lists the queues and calls the method again.
-"""
+"""The client's methods for queues, their fairness keys and their workers."""
 
 import enum
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,12 +1,4 @@
-"""The client's methods that submit, fetch, cancel, resolve and replay tasks.
-
-`AsyncOrbitClient` reuses these methods, so each must return the result of `self.call`, `self._drive` or `self._items`
-untouched. `_drive` runs a `Script`, which is a generator that yields the calls to send. `one` and `accepted` build the
-functions that read a response and check it against the request. `@looks_up_queues` fetches the queue names and calls
-the method again if it meets an unknown one.
-
-An option whose value is None is not sent, so `option or None` sends that option only if it is True.
-"""
+"""The client's methods that submit, fetch, cancel, resolve and replay tasks."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -45,7 +45,6 @@ def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
 
 
 def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
-    """Check every erasure once, whether or not it is due."""
     condition = f"state = '{STATE}' AND destination = %s AND action = '{ACTION}'"
     for erasure_id, entry_id in table.execute(
         f"SELECT id, entry_id FROM {COMMAND_TABLE} WHERE {condition}", table.destination
@@ -59,7 +58,7 @@ def _erase(table: OutboxTable, orbit: Orbit, erasure_id: int, entry_id: int) -> 
     is_canceled = f"canceled_at IS NOT NULL AND error_code <> '{CANCEL_REFUSED}'"
     ended_unsent = f"state = 'REFUSED' AND NOT {old_rows.IS_CANCELING} AND ({is_canceled} OR superseded_by IS NOT NULL)"
     entries = table.execute(f"SELECT request, task_id, {ended_unsent} FROM {ENTRY_TABLE} WHERE id = %s", entry_id)
-    for request, task_id, has_ended_unsent in entries:  # There is one row, or none if the entry was deleted.
+    for request, task_id, has_ended_unsent in entries:
         if not (orbit.has_ended(task_id) if task_id else has_ended_unsent):
             return False
         table.execute(f"UPDATE {ENTRY_TABLE} SET request = %s WHERE id = %s", erased(request), entry_id)

@@ -87,7 +87,7 @@ class KeyRotation:
                 if is_due:
                     due_by_key.setdefault(key, []).append(entry_id)
                 self._after_key[queue] = key
-            if len(in_queue) < PAGE_ENTRIES:  # The queue has no more keys.
+            if len(in_queue) < PAGE_ENTRIES:
                 self._after_key.pop(queue, None)
                 break
         return due_by_key

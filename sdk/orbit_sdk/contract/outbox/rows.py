@@ -26,7 +26,6 @@ ROW_BYTES = 512  # the room for a row's members beside its task or payload
 CANCEL_REFUSED = "CANCEL_REFUSED"  # The tombstone was not permitted, so Orbit may have the task from another relay.
 CLOCK_SKEW_US = 10_000_000  # the most by which the clocks of a project's machines are expected to differ
 LATE_WAIT_MS = 10_000  # the longest that a call still waits in Orbit after spending its whole wait in an outbox
-# The codes of the errors that a retry would not fix.
 _FINAL_CODES = {
     *("INVALID_ARGUMENT", "PAYLOAD_TOO_LARGE", "NOT_FOUND", "PERMISSION_DENIED"),
     *("FAILED_PRECONDITION", "IDEMPOTENCY_CONFLICT", "ALREADY_EXISTS"),
@@ -88,7 +87,7 @@ class Position(NamedTuple):
 
 
 class Row(NamedTuple):
-    """`request` and `payload` are stored JSON, which is sent as it is."""
+    """One row of a request. `request` and `payload` are stored JSON, which is sent as it is."""
 
     members: Mapping[str, object]
     request: str | None = None  # becomes the member `task`
@@ -100,7 +99,6 @@ class Row(NamedTuple):
 
 
 def body_of(outbox: str, rows: Sequence[Row], queue_id_of: Callable[[str], str]) -> bytes:
-    """Return the body of a request. `queue_id_of` resolves the name of a queue. Raises Unsendable."""
     texts = []
     for row in rows:
         text = json.dumps(row.members, separators=(",", ":")).removesuffix("}")

@@ -76,7 +76,6 @@ class Sequences:
             self._stopped_at[digest] = min(entry_id, self._stopped_at.get(digest, entry_id))
 
     def must_wait(self, entry_id: int) -> bool:
-        """Whether an earlier entry of its sequence stays pending."""
         digest = self._digests.get(entry_id, "")
         return digest in self._stopped_at and entry_id > self._stopped_at[digest]
 
@@ -172,8 +171,10 @@ def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
 
 
 class CancelWaits:
-    """A waiting entry stays due for one round, in which the cancels are usually delivered. It is then postponed, so
-    that it does not fill the batches.
+    """Holds back the entries that follow a cancel.
+
+    Such an entry stays due for one round, in which the cancels are usually delivered. It is then postponed, so that it
+    does not fill the batches.
     """
 
     def __init__(self, table: OutboxTable) -> None:

@@ -104,7 +104,6 @@ class OutboxTable:
         return bool(self._rows(_ANY_DUE, [self.destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
-        """Read the oldest due entries, unsorted."""
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
         after_bookmark = self._after_bookmark()
         if after_bookmark:  # Only the index `orbit_outbox_due` can begin a read at the bookmark.

@@ -62,7 +62,6 @@ class Listener:
         return False
 
     def clear(self) -> bool:
-        """Discard the wake-ups so far, and return whether there were any."""
         if self._socket is None:
             return False
         self._socket.setblocking(False)

@@ -1,9 +1,7 @@
 """Resets Django's database connections around each task, as Django does around each web request.
 
-In a program without Django, these functions do nothing.
-
-On SQLite, a transaction that has read cannot wait for the write lock, so a worker takes that lock when the transaction
-begins.
+In a program without Django, these functions do nothing. On SQLite, a transaction that has read cannot wait for the
+write lock, so a worker takes that lock when the transaction begins.
 """
 
 import asyncio

@@ -38,7 +38,7 @@ _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
 _failed_at: dict[str, float] = {}
-_write_refused_at: dict[str, float] = {}  # by alias
+_write_refused_at: dict[str, float] = {}
 _empty_pools: dict[str, Any] = {}
 
 
@@ -173,7 +173,6 @@ class Guard:
         self._install()
 
     def _install(self) -> None:
-        # Each replacement gets the replaced method as its first argument.
         connection = self._connection
         connection.wrap_database_errors = self
         # `_note_use` gets None instead, unless other code has already replaced the method on this very object.
@@ -321,7 +320,6 @@ class Guard:
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
     def _is_still_read_only(self, session: Any) -> bool:
-        # The database is asked only if it has recently refused a write.
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
             return False
         with self._limited(session):

@@ -3,10 +3,9 @@
 The worker's messages after `hello` are *requests*, each sent as one JSON *frame*. Most are batches with one *item* for
 each *subject*, which is an attempt or the report of a step. The reply has its items in the same order.
 
-A *started* offer comes with a lease. Any other is a reservation, which the worker must `start`. The server *withholds*
-the offer of an *unsafe start*, whose task is not safe to repeat, until a slot is free. To *release* an offer is to
-return it without running it. A `finish` can also start a *successor*, the attempt that takes over its slot. A free slot
-is *settled* once the server has committed the `finish` that freed it.
+A *started* offer comes with a lease. Any other is a reservation, which the worker must `start`. To *release* an offer
+is to return it without running it. A `finish` can also start a *successor*, the attempt that takes over its slot. A
+free slot is *settled* once the server has committed the `finish` that freed it.
 
 A lease has *expired* when the worker's clock says so, and the server may still renew it or accept a result. It is
 *lost* when its end is certain, as after a refused renewal. Either one cancels the handler. A *late result* is the

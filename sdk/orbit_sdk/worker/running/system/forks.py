@@ -29,7 +29,7 @@ _forking = threading.local()
 
 @contextmanager
 def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
-    """Forks of the main thread usually belong to the program, so they are left alone unless `in_main_thread` is set."""
+    """Guards forks in the block. Those of the main thread usually belong to the program, and need `in_main_thread`."""
     _guards.append(in_main_thread)
     try:
         yield
@@ -101,7 +101,7 @@ def _after_fork_in_child() -> None:
 
 
 def detach_private_descriptors() -> None:
-    """Point them to the null device. If they were closed, their objects could use a new file with the same number."""
+    """Points them to the null device. If they were closed, their objects could use a new file with that number."""
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private_channels):
         descriptor = _descriptor(channel)

@@ -9,7 +9,7 @@ from contextlib import suppress
 def resident_kib(child_pids: Iterable[int] = ()) -> int:
     """Return the resident memory of this process and these children. Without /proc, return this process's peak."""
     if sys.platform == "win32":
-        return 0  # It has neither /proc nor `resource`.
+        return 0
     if not os.path.exists("/proc/self/statm"):
         import resource
 

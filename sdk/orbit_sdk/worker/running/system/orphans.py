@@ -23,7 +23,10 @@ _reapers: list[_Reaper] = []
 
 
 def guard_against_orphans() -> ExitStack:
-    """Processes with their own session are spared. Outside the main thread, the program has processes of its own."""
+    """Start the reaper, except outside the main thread, where the program has processes of its own.
+
+    Processes with their own session are spared.
+    """
     guard = ExitStack()
     can_run_python = not getattr(sys, "frozen", False)
     if sys.platform == "linux" and can_run_python and threading.current_thread() is threading.main_thread():

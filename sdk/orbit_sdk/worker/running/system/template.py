@@ -48,7 +48,7 @@ class TemplateLink:
         self._requests = requests
 
     def start(self, target: Target, pipe: Connection) -> ForkedProcess:
-        """Raises OSError or EOFError."""
+        """Fork a child that runs `target`. Raises OSError or EOFError."""
         channel, other_end = Pipe()
         detach_on_fork(channel)
         with other_end:
@@ -107,7 +107,7 @@ def prepare_to_fork() -> None:
 
 
 class ForkedProcess:
-    """The template reports its exit code, so that stays unknown if the template has died."""
+    """A child of the template, which reports its exit code. That stays unknown if the template has died."""
 
     def __init__(self, pid: int, channel: Connection) -> None:
         self.pid = pid
@@ -128,8 +128,6 @@ class ForkedProcess:
 
 
 class Forker:
-    """Runs in the template. It forwards SIGTERM to the PID `signals_to`."""
-
     def __init__(self, requests: socket.socket, keeps_exit_handlers: bool, *, signals_to: int | None = None) -> None:
         detach_private_descriptors()
         requests.setblocking(True)

@@ -24,7 +24,7 @@ def using_index[M: Model](rows: QuerySet[M, Any], index: str | None) -> QuerySet
 
 
 def with_ids[M: Model](model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
-    """Without the hint, InnoDB scans a table that its statistics describe as small."""
+    """Selects rows by ID, with a hint. Without it, InnoDB scans a table that its statistics describe as small."""
     return using_index(model._default_manager.filter(pk__in=ids), PRIMARY)
 
 

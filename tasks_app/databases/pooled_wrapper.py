@@ -98,7 +98,6 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._transaction_has_use = False
         try:
             super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
-            # If a transaction has begun, it keeps the use until the next call. Otherwise the use ends below.
             self._transaction_has_use = not autocommit
         finally:
             if not self._transaction_has_use:

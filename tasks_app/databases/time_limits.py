@@ -35,7 +35,7 @@ SESSION: Final = (
 
 
 def lock_seconds(left: float, *, default: int) -> int:
-    """The result is at least 1, because 0 is special to the engines."""
+    """Returns a lock timeout of at least 1, because 0 is special to the engines."""
     return max(1, min(default, math.ceil(left)))
 
 

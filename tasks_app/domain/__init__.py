@@ -14,5 +14,10 @@
     retention, upkeep    deleting old rows; measurements and consistency checks
     recovery             making a restored database safe to use
 
-A *plan* is what the manual calls a schedule: a definition that submits a task at set times.
+- A *plan* is what the manual calls a schedule: a definition that submits a task at set times.
+- A *principal* is what a caller may do: its actions, and its *scope*, the queues that it may use.
+- A *permit* is the room for one task under a `max_running` or a resource key's limit.
+- An *open step* must not run twice, and has begun without a known outcome.
+- A *dead letter* is a failed task that has been neither replayed nor dismissed.
+- A *bookmark* says where a read of an index can start, so that it skips dead rows on PostgreSQL.
 """

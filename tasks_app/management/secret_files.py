@@ -70,7 +70,7 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
 
 
 def refresh_policy(path: Path) -> None:
-    """Replaces the file in one step, because clients may read it at any time."""
+    """Updates the file's policy. The file is replaced in one step, because clients may read it at any time."""
     members = json.loads(path.read_text(encoding="utf-8"))
     namespace = Namespace.objects.filter(pk=members.get("namespace_id")).first()
     if namespace is not None and namespace.policy != members.get("policy"):

@@ -36,7 +36,6 @@ class Answer(Enum):
     LOCKED = "LOCKED"  # Another transaction has locked the task. The server retries, and never sends this answer.
 
 
-# The protocol sends these answers to a start as the status REFUSED, with the answer as the code.
 START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Answer.QUEUE_PAUSED, Answer.LIMITED)
 # After one of these answers to a finish, the attempt is over, so another task may start in its slot.
 FREES_SLOT: Final = (Answer.COMMITTED, Answer.ALREADY, Answer.LOST)
@@ -58,8 +57,6 @@ class AttemptRef:
 
 @dataclass(frozen=True, slots=True)
 class Claimant:
-    """A worker session that claims tasks, and which ones it can take. Its credential decides the application."""
-
     application_id: str
     namespace_id: str
     policy: Policy
@@ -190,8 +187,6 @@ class ErrorReport:
 
 @dataclass(slots=True)
 class FinishItem(Item):
-    """Reports the outcome of an attempt, and may name a reservation to start in its slot."""
-
     outcome: Report
     result: str | None = None
     error: ErrorReport | None = None

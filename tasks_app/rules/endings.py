@@ -74,7 +74,7 @@ class Ending:
 
 
 def stop_reason(running: Running, now_us: int) -> StopReason:
-    """A limit counts as passed at its exact instant."""
+    """Returns why the attempt should stop. A limit counts as passed at its exact instant."""
     if running.cancel_requested:
         return StopReason.CANCEL
     if running.deadline_at is not None and running.deadline_at <= now_us:
@@ -95,7 +95,7 @@ def ending_of(
     retry_requested: bool = False,
     retry_after_ms: int | None = None,
 ) -> Ending:
-    """The last three arguments apply to a FAILED report. `random_unit`, from 0 to 1, sets the jitter of a retry."""
+    """Returns the ending. The last three arguments apply to a FAILED report. `random_unit` (0 to 1) sets jitter."""
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.

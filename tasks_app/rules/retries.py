@@ -48,7 +48,7 @@ def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
 
 
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
-    """`attempt_n` counts from 1. `random_unit` in [0, 1] selects the jitter, from −20 % to +20 %."""
+    """Returns the backoff. `attempt_n` counts from 1, and `random_unit` in [0, 1] selects a jitter of up to ±20 %."""
     if attempt_n < 1 or not 0 <= random_unit <= 1:
         raise ValueError("the attempt number must be at least 1 and the random value must be in [0, 1]")
     # Integers until the cap is applied: the power may be too large for a float.
@@ -65,7 +65,7 @@ def retry_at(
     random_unit: float,
     retry_after_ms: int | None = None,
 ) -> int | None:
-    """Returns None if the retry would not be before the deadline. `retry_after_ms` replaces the backoff."""
+    """Returns when to retry, or None if it is not before the deadline. `retry_after_ms` replaces the backoff."""
     delay_ms = backoff_ms(policy, attempt_n, random_unit) if retry_after_ms is None else retry_after_ms
     at = now_us + delay_ms * US_PER_MS
     return at if deadline_at is None or at < deadline_at else None

@@ -77,7 +77,7 @@ def publish(*hints: Hint) -> None:
 
 
 class Announcer:
-    """It has no lock, because a race costs only one more notification."""
+    """Notifies the other servers. It has no lock, because a race costs only one more notification."""
 
     def __init__(self) -> None:
         self._send: Callable[[], None] = _send_on_own_connection

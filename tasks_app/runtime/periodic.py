@@ -105,7 +105,6 @@ class Loop:
         connections.close_all()
 
     def _wait_for_next_run(self, failures: int) -> bool:
-        """Waits for the loop's interval, or until the loop is woken. Returns whether it was woken."""
         pause = _pause(self.seconds, failures)
         if self._has_skipped:  # An idle loop can sleep for longer, because `set_idle(False)` wakes it.
             pause = max(pause, self._idle_until - time.monotonic())
@@ -117,10 +116,7 @@ class Loop:
         return is_woken
 
     def _run_batches(self, failures: int) -> int:
-        """Does one run: calls `work` until it has no more to do, or the run has had its limit of batches.
-
-        Takes and returns the number of consecutive runs that have failed.
-        """
+        """Does one run. Takes and returns the number of consecutive runs that have failed."""
         try:
             close_old_connections()
             batches = itertools.count() if self._paces_itself else range(BATCHES_MAX)
@@ -130,7 +126,7 @@ class Loop:
                     has_more = self._work()
                 if not has_more or self._stopping.is_set():
                     break
-                if self._load.is_heavy:  # The server is overloaded.
+                if self._load.is_heavy:
                     batch_seconds = time.monotonic() - began
                     self._stopping.wait(min(OVERLOAD_PAUSE_RATIO * batch_seconds, OVERLOAD_PAUSE_SECONDS_MAX))
         except Exception as error:  # the loop must survive any error; the next run may succeed

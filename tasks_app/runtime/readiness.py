@@ -54,7 +54,7 @@ def _database() -> str | None:
 
 
 def _server() -> str | None:
-    """Orbit may start before its database. The details are not public."""
+    """Checks the database's configuration, because Orbit may start before it. The details are not public."""
     if not _server_checked.is_set():
         try:
             require_supported_database(connections[DATABASE])
@@ -65,7 +65,7 @@ def _server() -> str | None:
 
 
 def _migrations() -> str | None:
-    """Migrations are not reverted under a running server, so one success is enough."""
+    """Checks for missing migrations. None is reverted under a running server, so one success is enough."""
     if not _migrated.is_set():
         missing = count_missing_migrations()
         if missing:

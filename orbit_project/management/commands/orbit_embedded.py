@@ -291,7 +291,7 @@ class Parent:
 
 
 def _exit_descriptors(pid: int) -> list[int]:
-    """Only Linux can signal a process's exit on a descriptor, and a sandbox may refuse that."""
+    """Returns a descriptor that signals the process's exit. Only Linux has one, and a sandbox may refuse it."""
     try:
         return [os.pidfd_open(pid)]
     except AttributeError, OSError:

@@ -1,1 +1,4 @@
-"""The node's relay for the outboxes of Django projects. Start with `relay.py`."""
+"""The node's relay for the outboxes of Django projects. Start with `relay.py`.
+
+The terms of `tasks_app.contract.outbox` apply.
+"""

@@ -1,13 +1,9 @@
 """Lists the different requests, or *forms*, that can represent the same call of a Django task.
 
-A call that is repeated with its idempotency key should get its first task. Orbit compares the requests, however, and
-two requests for one call can differ in two ways:
+The payload has an `id` only if the call went through the outbox. Its priority *level* depends on the SDK's release, and
+on whether the sending process knew the namespace's policy. So after an idempotency conflict, the relay tries each form
+that the first request may have had.
 
-- The payload has an `id` only if the call went through the outbox.
-- The SDK maps the call's Django priority to one of Orbit's priority *levels*. The level depends on the SDK's release,
-  and on whether the sending process knew the namespace's scheduling policy.
-
-So after an idempotency conflict, the relay tries each form that the first request may have had.
 `orbit_sdk.contrib.django.defining.submissions` lists the same forms for the SDK's relay.
 """
 
@@ -52,7 +48,6 @@ def equivalent_forms(request: str) -> list[str]:
     if not nodes["payload"].raw.startswith("{"):
         return []
     payload = {name: node.raw for name, node in nodes["payload"].members().items()}
-    # `typed` is optional. It lists the arguments that were converted for JSON.
     is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
     if not is_call:
         return []

@@ -129,7 +129,7 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
 
 
 def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = False) -> list[int]:
-    """`send` finds all versions, and `send@v2` only that one. With `in_any_module`, it also finds `shop.tasks.send`."""
+    """Finds all versions for `send`, and one for `send@v2`. With `in_any_module`, `shop.tasks.send` counts too."""
     handler, at, version = name.rpartition("@")
     named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
     if in_any_module:
@@ -165,8 +165,6 @@ class HeldFilter(OnlyFilter):
 
 
 class DeletedFilter(admin.SimpleListFilter):
-    """Hides deleted rows unless the user searches, or shows only those."""
-
     title = _("Deleted")
     parameter_name = "deleted"
 

@@ -33,7 +33,7 @@ TERM_CHARACTERS_MAX: Final = 128
 PAYLOAD_CHARACTERS_MAX: Final = 10_000
 _DEPTH_MAX: Final = 8  # how deeply the arguments before the match may be nested; the pattern cannot recurse
 
-_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")  # name=value
+_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")
 _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 _QUOTED: Final = re.compile(r"""(["'])(.*)\1""")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -115,7 +115,7 @@ def _in_any_spelling(lookup: str, text: str) -> Q:
 
 
 def spellings_of(text: str) -> list[str]:
-    """The text may be a piece of the document itself, or be inside one of its strings, where quotes are escaped."""
+    """Returns the text's forms as a piece of a document, and inside one of its strings, where quotes are escaped."""
     spellings: set[str] = set()
     for plain in (text, json.dumps(text, ensure_ascii=False)[1:-1]):
         escaped = re.sub(r"[^\x00-\x7e]+", lambda letters: json.dumps(letters[0])[1:-1], plain)

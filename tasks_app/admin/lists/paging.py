@@ -69,8 +69,6 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
-    """Advice on how to query the list, set by the filters and the search of one request."""
-
     is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
     narrowed: Scanned | None = None  # the part of an index that has every match
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
@@ -204,7 +202,7 @@ class KeysetChangeList(ChangeList):
         return [key if self.is_oldest_first else f"-{key}"]
 
     def get_ordering_field_columns(self) -> dict[int, str]:
-        return {}  # No column is marked as sorted, because lists are sorted only by key.
+        return {}
 
     def get_results(self, request: HttpRequest) -> None:
         before, after = self._cursor(request, BEFORE), self._cursor(request, AFTER)

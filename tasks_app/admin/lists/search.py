@@ -58,7 +58,6 @@ class SearchMixin:
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Filters by the mode that the URL names, or else by all. The second result is "may have duplicates"."""
         term = search_term.strip()
         if not term:
             return queryset, False
@@ -184,6 +183,5 @@ def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
 
 
 def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:
-    """Returns one column of all rows, or None if there are more than `INLINE_MAX`."""
     values = list(rows.order_by().values_list(column, flat=True)[: INLINE_MAX + 1])
     return values if len(values) <= INLINE_MAX else None

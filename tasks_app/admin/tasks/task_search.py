@@ -162,7 +162,7 @@ def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
 
 
 def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
-    """Unlike `_by_id_or_key`, this also finds the tasks that have left the sequence, which no index has."""
+    """Matches a sequence's tasks, including those that have left it, which no index has."""
     return Match(Q(sequence_key=term))
 
 

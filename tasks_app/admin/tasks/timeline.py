@@ -105,7 +105,6 @@ class Timeline:
     @cached_property
     def rows(self) -> list[Row]:
         rows = []
-        # A child's row follows that of its gather. Children that belong to no gather come at the end of the last page.
         unplaced_children = {child.task_id: child for child in self.shown_children}
         for number, _record_number, entry in self.page:
             if entry is not None:
@@ -335,7 +334,6 @@ class Timeline:
         is_latest = not any(
             other.kind is Kind.GATHER and other.first.number > entry.first.number for other in self._entries
         )
-        # `child_id` is set if the task is waiting for children, so this gather is still in progress.
         if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
             return None
         children = Task.objects.filter(task_id__in=entry.child_ids, namespace_id=self.task.namespace_id)

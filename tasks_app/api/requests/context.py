@@ -32,7 +32,6 @@ class RequestContext:
 
 
 def context_of(request: HttpRequest, *, traceparent: str | None = None) -> RequestContext:
-    """Returns the request's context, creating it on first use."""
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
         caller = read_traceparent(header_once(request, "traceparent"))

@@ -57,7 +57,7 @@ def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]
 
 
 def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None:
-    """If IDs are removed from a list such as `holders`, the new member `holders_hidden` says how many."""
+    """Hides the IDs outside the scope. A new member, such as `holders_hidden`, says how many there were."""
     if wait_reason is None or principal.queue_scope is None:
         return wait_reason
     detail = dict(wait_reason.detail)

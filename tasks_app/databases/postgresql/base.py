@@ -62,12 +62,12 @@ class DatabaseOperations(operations.DatabaseOperations):
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
 
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
-        """In the columns' collation "C", UPPER leaves "é" unchanged, so `icontains` must use the default collation."""
+        """Makes `icontains` use the default collation. In the columns' collation "C", UPPER leaves "é" unchanged."""
         cast = super().lookup_cast(lookup_type, internal_type)
         return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
 
     def bulk_insert_sql(self, fields: Any, placeholder_rows: Any) -> str:
-        """A cast to an array cannot name a collation."""
+        """Removes the collation from casts to arrays, which cannot name one."""
         return super().bulk_insert_sql(fields, placeholder_rows).replace(' COLLATE "C"[]', "[]")
 
     def compose_sql(self, sql: str, params: Any) -> str:
@@ -287,7 +287,6 @@ class CursorWrapper:
                 self.cursor.execute(query, args)
             return
         preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
-        # A standalone write commits, so it is checked for replication warnings.
         with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
             self.cursor.execute("; ".join([*preamble, query]), args)
         for _ in preamble:

@@ -1,7 +1,4 @@
-"""Checks the properties of a PostgreSQL database that Orbit cannot set: version, encoding, durability, privileges.
-
-Each message includes the statement that fixes the fault.
-"""
+"""Checks the properties of a PostgreSQL database that Orbit cannot set: version, encoding, durability, privileges."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -28,8 +25,7 @@ _SERVER: Final = f"""
         current_setting('DateStyle'), (SELECT reset_val FROM pg_settings WHERE name = 'search_path')
 """
 # Selects the other logins that can read every table outside Orbit's schema, but not all tables inside it. Such a login
-# probably makes backups. System tables, the outbox and the tables of extensions (deptype 'e') do not count. The
-# relkinds are 'r' for a table, 'p' for a partitioned table and 'S' for a sequence.
+# probably makes backups. System tables, the outbox and the tables of extensions (deptype 'e') do not count.
 _BACKUP_ROLES: Final = f"""
     SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname) FROM pg_roles AS r
     WHERE rolcanlogin AND rolname <> session_user AND has_database_privilege(r.oid, current_database(), 'CONNECT')
@@ -145,7 +141,7 @@ def _setting_faults(server: Server) -> list[str]:
 
 
 def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
-    """The default search path starts with the role's name, so a project that logs in as `orbit` sees Orbit's tables."""
+    """Reports a project that would see Orbit's tables, as one that logs in as `orbit` does by default."""
     path = [entry.strip(' "').replace("$user", server.role) for entry in server.default_search_path.split(",")]
     if SCHEMA not in path:
         return []

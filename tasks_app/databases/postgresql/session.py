@@ -66,7 +66,7 @@ def session_settings(*, announced_pid: int, server_version: int) -> str:
 
 @cache
 def local_settings(settings: Settings, of_session: Settings | None, server_version: int) -> str:
-    """The statement contains no `%`. `of_session` is None behind a pooler."""
+    """Returns a SELECT, without `%`, that applies what the session lacks. `of_session` is None behind a pooler."""
     present = {} if of_session is None else _values(of_session, server_version)
     missing = {name: value for name, value in _values(settings, server_version).items() if present.get(name) != value}
     return "SELECT " + ", ".join(filter(None, [_set_configs(missing, is_local=True), DURABLE_COMMIT]))

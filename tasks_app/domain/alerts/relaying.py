@@ -17,7 +17,7 @@ KINDS: Final = (Kind.INCIDENTS, Kind.DEAD_LETTERS, Kind.REFUSALS)
 
 
 def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, Summary] | None:
-    """`latest_at` is the time of the worker's latest refusal."""
+    """Claims an alert of this kind, if one is due. `latest_at` is the time of the worker's latest refusal."""
     if kind not in KINDS:
         raise InvalidArgument.field("kind", f"must be one of {', '.join(KINDS)}")
     has_time, needs_time = latest_at is not None, kind == Kind.REFUSALS
@@ -34,7 +34,7 @@ def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, 
 
 
 def confirm(principal: Principal, claim_id: str) -> None:
-    """The claim's kind is not given, so each channel is tried."""
+    """Confirms a claim on each channel, because its kind is not given."""
     for kind in KINDS:
         channels.confirm(_channel_of(principal, kind), claim_id)
 
@@ -49,6 +49,6 @@ def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary]
 
 
 def _channel_of(principal: Principal, kind: Kind) -> Channel:
-    """Each queue scope has its own channel, so that a worker cannot silence the queues that it does not see."""
+    """Returns the queue scope's own channel, so that a worker cannot silence the queues that it does not see."""
     scope = "*" if principal.queue_scope is None else " ".join(sorted(principal.queue_scope))
     return Channel(principal.namespace_id, kind, f"workers {scope}")

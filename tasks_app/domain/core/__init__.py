@@ -7,7 +7,5 @@ Most operations lock their tasks (`records`), collect the changes in a `Ledger`,
 whose name ends in `_in` runs in a transaction that its caller has opened.
 
 - A *budget* is the number of starts that a rate limit still allows.
-- An *open step* must not run twice, and has begun without a known outcome.
-- A *dead letter* is a failed task that has been neither replayed nor dismissed.
 - The *recovery* follows the restore of a backup, and *marks* each task that may have run since with `restored_at`.
 """

@@ -125,7 +125,7 @@ def add_decision(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, *
 
 
 def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
-    """A revision has at most one decision, which another operator may have made."""
+    """Whether the revision's only decision is this one, and not another operator's."""
     entries = AuditEntry.objects.filter(object_id=task_id, action__startswith=RECONCILE, revision_before=revision)
     ours = (actor.kind, actor.name, actor.request_id, verdict.reason, verdict.decision.value)
     return any(
@@ -207,7 +207,7 @@ def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Ac
 
 
 def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
-    """`operator` is None for a worker's result."""
+    """Sets a step's result. `operator` is None for a worker's result."""
     try:
         step = task_steps.put(name, StepState.DONE, result)
     except steps.StepRefused as refused:
@@ -216,7 +216,7 @@ def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: s
 
 
 def count_corrections(task_id: str) -> int:
-    """A correction does not change the task's revision, so forms compare this number."""
+    """Counts the corrections, which forms compare because they do not change the task's revision."""
     return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
 
 

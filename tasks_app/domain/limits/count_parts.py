@@ -48,7 +48,7 @@ class ProcessParts:
         return parts
 
     def note_written(self, queue_ids: Collection[str]) -> None:
-        """The periodic job opens parts only in the queues that are noted here."""
+        """Notes the queues in which the periodic job may open parts."""
         with self._lock:
             self._written.update(queue_ids)
 
@@ -62,7 +62,7 @@ this_process = ProcessParts()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
-    """The statement matches no row if the part is closed."""
+    """Returns the update of a part, which matches no row if the part is closed."""
     sql = (
         "UPDATE orbit_count_part SET unfinished = unfinished + %s, running = running + %s"
         " WHERE queue_id = %s AND writer = %s"

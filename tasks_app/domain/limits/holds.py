@@ -47,7 +47,7 @@ class Holds:
 
 
 def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
-    """A key without settings gets a row that expires with the hold."""
+    """Returns the statement that holds a key. One without settings gets a row that expires with the hold."""
     weight, is_paused, tokens_at = 1, False, 0
     row = (queue_id, key, weight, is_paused, tokens_at, until, until)
     sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [row])

@@ -37,7 +37,7 @@ class QueueLimits(NamedTuple):
 
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
-    """A queue has one row for each paused handler, and at least one."""
+    """Returns a query with one row for each paused handler of a queue, and at least one."""
     where = f"q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
     return f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}", [*queue_ids, namespace_id]
 

@@ -100,9 +100,7 @@ class DebounceGroups:
         self._changed[group_id] = GroupRow(group_id, task.task_id, began_at, *(position or ()))
 
     def store(self, tx: Tx) -> None:
-        """Raises KeyTaken if a concurrent submit has inserted a group first, since reading an absent row locks
-        nothing.
-        """
+        """Writes the groups. Raises KeyTaken if another submit inserted one first: an absent row cannot be locked."""
         changed = sorted(self._changed.values())
         absent = [row for row in changed if row.burst_id not in self._stored]
         if absent:
@@ -134,7 +132,7 @@ def _to_follow_after(newest: TaskRow) -> str | None:
 
 
 def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:
-    """Locks in the order of the groups' ids."""
+    """Locks the groups in the order of their IDs."""
     group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
     if not group_ids:
         return []
@@ -149,7 +147,7 @@ def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[Grou
 
 
 def _group_id(request: SubmitRequest) -> str | None:
-    """The format is stored. It leaves out the handler's version, so that a group continues through a deploy."""
+    """Returns the group's stored ID. It leaves out the handler's version, so that a group outlasts a deploy."""
     if request.debounce is None:
         return None
     identity = json.dumps([request.queue_id, request.handler, request.debounce.key])

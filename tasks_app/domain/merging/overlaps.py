@@ -73,7 +73,7 @@ def loan_id(key_id: str) -> str:
 
 
 def _stored_id(parts: list[str]) -> str:
-    """The IDs are stored, so the format must never change."""
+    """Hashes the parts. The IDs are stored, so the format must never change."""
     return hashlib.sha256(json.dumps(parts).encode("ascii")).hexdigest()[:32]
 
 

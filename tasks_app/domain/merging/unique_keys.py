@@ -190,7 +190,7 @@ def new_task_id(submission: Submission, now_us: int) -> str:
 
 
 def mark_of(idempotency_key: str) -> str:
-    """Outboxes store these digits, so they must never change."""
+    """Returns the key's mark. Outboxes store these digits, so they must never change."""
     return reference_of(idempotency_key)[:MARK_DIGITS]
 
 

@@ -136,7 +136,7 @@ def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, re
 
 
 def _is_frequent(definition: str) -> bool:
-    """Avoids the full parser, because it runs for every plan that is skipped."""
+    """Whether it fires more than once a minute. This runs for every skipped plan, so it avoids the full parser."""
     interval_ms = json.loads(definition)["schedule"].get("interval_ms")
     return bool(interval_ms) and int(interval_ms) < 60_000
 

@@ -25,7 +25,7 @@ MOVES_MAX: Final = 250  # in one sync, which holds the namespace's lock; the nex
 
 
 def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[DeclaredTask], history: History) -> list[str]:
-    """The caller holds the lock on the namespace's row."""
+    """Moves the outdated plans, and returns their names. The caller holds the lock on the namespace's row."""
     changed = {}
     for name, past in history.items():
         is_former_name = past.handler != name

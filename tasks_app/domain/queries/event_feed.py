@@ -223,7 +223,7 @@ def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> l
 
 
 def _must_read_backwards(tx: Tx, since: int) -> bool:
-    """Only PostgreSQL can seek to an ID among unsequenced events. The others would first pass the whole history."""
+    """Whether the engine cannot seek to an ID among unsequenced events, and would first pass the whole history."""
     return bool(since) and not tx.dialect.seeks_among_nulls
 
 
@@ -307,13 +307,13 @@ class DeletedEntry(NamedTuple):
 
 
 def record_deleted_events(event_ids: Collection[str]) -> None:
-    """Call this in the transaction that deletes the events, while they still exist."""
+    """Records the deletion of events. Call it in that transaction, while they still exist."""
     rows = with_ids(Event, event_ids).values_list(*DeletedEntry._fields)
     record_deleted_entries(FeedEntryKind.EVENT, map(DeletedEntry._make, rows))
 
 
 def record_deleted_entries(kind: FeedEntryKind, entries: Iterable[DeletedEntry]) -> None:
-    """Call this in a transaction."""
+    """Records the deletion of entries. Call it in a transaction."""
     by_queue: dict[tuple[str, str], list[DeletedEntry]] = defaultdict(list)
     for entry in entries:
         by_queue[entry.namespace_id, entry.queue_id].append(entry)

@@ -28,6 +28,5 @@ def has_lost(task_id: str) -> bool:
 
 
 def last_recovery_token() -> int | None:
-    """Returns the fencing token that the last finished recovery gave its tasks. The token is that recovery's time."""
     recovered_at = DatabaseIdentity.objects.values_list("recovered_at", flat=True).first()
     return None if recovered_at is None else from_datetime(recovered_at)

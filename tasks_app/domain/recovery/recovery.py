@@ -32,9 +32,9 @@ PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resum
 
 @dataclass
 class Report:
-    kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
-    scheduled: Counter[Fate] = field(default_factory=Counter)  # runs of schedules that have become due since
-    lost: Counter[Fate] = field(default_factory=Counter)  # tasks from outboxes
+    kept: Counter[Fate] = field(default_factory=Counter)
+    scheduled: Counter[Fate] = field(default_factory=Counter)
+    lost: Counter[Fate] = field(default_factory=Counter)
     failures: list[str] = field(default_factory=list)
     bulk_operations: int = 0  # those that were running in the backup, which the recovery stops
     continues: int | None = None  # the time of the finished recovery to which this run only adds outbox entries

@@ -63,7 +63,7 @@ assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """`answer` is the HTTP status, or why there was none."""
+    """One request to a webhook. `answer` is the HTTP status, or why there was none."""
 
     at: int
     type: str
@@ -124,7 +124,7 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Events without a position count as new too, because they get one only when somebody reads the feed."""
+    """Returns the due webhooks. Events without a position count as new, because only reading gives them one."""
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
@@ -223,7 +223,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
 
 
 def _facts_by_task(events: list[Event]) -> dict[str, dict[str, Any]]:
-    """Messages never include a payload, result or error message."""
+    """Returns what messages say about the tasks, which never includes a payload, result or error message."""
     tasks = with_ids(Task, {event.task_id for event in events})
     rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
     names = ("queue", "handler", "attempts", "error_code")
@@ -294,7 +294,6 @@ def _in_payload(task: Task) -> str | None:
         call = celery_calls.celery_call(task.payload)
         return call.id if call else None
     payload = json.loads(task.payload, parse_int=float)  # Python refuses to convert a very long integer.
-    # A Django task's payload may also have `id`, its reference, and `typed`, which lists its converted arguments.
     if not isinstance(payload, dict) or payload.keys() - {"id", "typed"} != _DJANGO_CALL:
         return None
     if "id" not in payload:  # The call bypassed the outbox, so its caller got the ID of the original task.

@@ -111,7 +111,6 @@ def _candidates_from_rows(
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the first untried candidates of each open queue, in order."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
     candidates = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)

@@ -180,7 +180,6 @@ def _backlogs_query(
     *,
     skips_empty: bool,
 ) -> Query:
-    """Selects the keys that are due to be reopened, the first open keys of each seek, and the `changed` keys."""
     select = (
         "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
         f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"

@@ -286,7 +286,7 @@ class Ledger:
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
 
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
-        """Keys can need further round trips, because they are read under their lock after the tasks have moved."""
+        """Sends the writes. Keys can need further round trips: they are read under their lock after the tasks move."""
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
         if self._resources:
             self._check_guards(self.tx.script(writes))
@@ -318,7 +318,7 @@ class Ledger:
         return row_counts + self.tx.script([*key_writes, *counters])
 
     def _counters_lock_queues_of_keys(self, parts: Collection[str]) -> bool:
-        """Updates of count parts do not lock the queue's row."""
+        """Whether the counter updates lock the keys' queues. Updates of count parts do not."""
         return all(self.running_change(queue_id) != 0 for queue_id in self.keys.queues) and not parts
 
     def _check_guards(self, row_counts: list[int]) -> None:
@@ -473,7 +473,7 @@ class Ledger:
             self._note_if_claimable(task)
 
     def _note_if_claimable(self, task: TaskRow) -> None:
-        """A task with a resource key joins its fairness key's backlog only when it gets a permit."""
+        """Adds the task to its fairness key's backlog. One with a resource key joins only when it gets a permit."""
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
@@ -497,7 +497,7 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
 
 
 def _ready_lane(task: TaskRow) -> Lane:
-    """A task with a resource key begins in HELD, which claims do not read. `flush` moves it to KEYED given room."""
+    """Returns HELD for a task with a resource key. `flush` moves it to KEYED if there is room."""
     return Lane.OPEN if task.resource_ref is None else Lane.HELD
 
 

@@ -62,7 +62,7 @@ def _follows_late_attempts(task: TaskRow) -> bool:
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """A delayed renewal cannot undo this mark."""
+    """Returns the statement that marks the attempt as ended, which a delayed renewal cannot undo."""
     return "UPDATE orbit_attempt SET has_ended = TRUE WHERE attempt_id = %s", [attempt_id]
 
 
@@ -94,9 +94,10 @@ def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
 
 
 def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """After an outage, a task can be retried or replayed before its worker has reconnected.
+    """Returns the tasks whose lost attempt may still run.
 
-    So if no renewal of a lost attempt has arrived yet, the attempt is assumed to run for one more lease period.
+    After an outage, a task can be retried or replayed before its worker has reconnected. So without a renewal, the
+    attempt is assumed to run for one more lease period.
     """
     if not tasks:
         return set()

@@ -37,14 +37,13 @@ def newest_task_query(namespace_id: str, reference: str | None) -> Query:
 
 
 def resolve(namespace_id: str, reference: str) -> str | None:
-    """The caller must check the queue scope."""
+    """Returns the ID of the newest task with this reference. The caller must check the queue scope."""
     with reading() as tx:
         task_id: str | None = tx.rows(*newest_task_query(namespace_id, reference))[0][0]
     return task_id
 
 
 def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
-    """Maps task IDs to the keys they were submitted with. Replays and the tasks of plans have no entry."""
     keys: dict[str, str] = {}
     missing = set(task_ids)
     for gap_ms in (_USUAL_GAP_MS, LARGEST_GAP_MS):

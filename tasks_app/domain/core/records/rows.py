@@ -110,7 +110,7 @@ class TaskRow:
 
     @property
     def granted_until(self) -> int:
-        """If the task `keeps_place`, this can precede `lease_until`, while its worker is still stopping it."""
+        """The end of the worker's time. If the task `keeps_place`, this can precede `lease_until`."""
         lease_until = self.lease_until or 0
         lease_may_pass_limits = self.state is TaskState.RUNNING and self.keeps_place
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
@@ -119,7 +119,7 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= now_us
 
     def has_lease(self, now_us: int) -> bool:
-        """An expired lease is invalid even before a sweep has processed it."""
+        """Whether the lease is valid. An expired one is not, even before a sweep has processed it."""
         return self.lease_until is not None and self.lease_until > now_us
 
     def yield_has_ended(self, now_us: int) -> bool:

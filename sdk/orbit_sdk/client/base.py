@@ -93,7 +93,6 @@ class BaseClient[TransportT]:
         return lambda: self._times_closed > before
 
     def _with_new_token(self, refused: OutgoingRequest) -> Request | None:
-        """Read the credentials file again. Return the request to send if the file has another token."""
         fresh = self.credentials.read_again()
         request = self._rotation.retry(refused, fresh)
         if request is not None:

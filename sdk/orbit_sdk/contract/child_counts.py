@@ -38,7 +38,6 @@ def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> d
     states: Counter[str] = Counter()
 
     def count_tasks(source: str, ids: Sequence[str]) -> list[str]:
-        """Count the tasks that were not replayed, and return the IDs of the others' replays."""
         replay_ids = []
         for state, replayed_as, count in select(f"SELECT {columns} FROM {source} GROUP BY 1, 2", ids):
             if replayed_as is not None:

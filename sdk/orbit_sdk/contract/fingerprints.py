@@ -75,7 +75,7 @@ class Fingerprint:
 
 
 def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
-    """`table` is the one that stores the fingerprint."""
+    """Return the database's fingerprint. `table` is the one that stores it."""
     read = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}.get(connection.vendor, _from_settings)
     digests = [hmac.new(key, b"orbit database fingerprint", "sha256").hexdigest()[:32] for key in secret_keys]
     return replace(read(connection, table), keys=digests)

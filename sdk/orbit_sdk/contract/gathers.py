@@ -66,7 +66,7 @@ def gather_key(parent_id: str, gather: str, position: int) -> str:
 
 
 def part_name(gather: str, number: int) -> str:
-    """Numbers begin at 1."""
+    """Return the name of a gather's part. Numbers begin at 1."""
     return _part_name(_digest(gather), number)
 
 

@@ -101,7 +101,6 @@ class TagIndex:
         return f"{rows} g.namespace_id = {namespace} AND g.tag = %s{more}", [*values, wanted.tag]
 
     def _table(self, name: str, index: str) -> str:
-        """Return the table as `g` with a hint for the index, and the beginning of a WHERE clause."""
         table = f"{self.table_prefix}{name} g"
         if self.vendor == "mysql":
             return f"{table} FORCE INDEX ({index}) WHERE"

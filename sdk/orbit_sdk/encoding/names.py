@@ -81,7 +81,6 @@ def reference_of(key: str) -> str:
 
 
 def result_id_field(payload: Any) -> dict[str, str]:
-    """Return the log field `result_id` if `payload` is that of a Django task from the outbox."""
     if not isinstance(payload, dict) or payload.keys() - {"typed"} != _OUTBOX_CALL_MEMBERS:
         return {}
     result_id = payload["id"]

@@ -32,7 +32,6 @@ def is_called_from_a_loop() -> bool:
 
 @contextmanager
 def using_loop(loop: AbstractEventLoop | None) -> Iterator[None]:
-    """Make this thread's `async_to_sync` use the loop, if one is given."""
     state = _thread_state()
     before = state.copy()
     try:

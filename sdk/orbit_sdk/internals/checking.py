@@ -24,7 +24,6 @@ class Names(NamedTuple):
 
 
 def require(table: Iterable[Names]) -> None:
-    """Refuse to start if a name is missing."""
     problems = "; ".join(problems_in(table))
     if problems:
         raise ConfigError(f"orbit-sdk {VERSION} cannot start: {problems}. {ADVICE}")

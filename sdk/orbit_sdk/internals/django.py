@@ -44,7 +44,6 @@ def open_blocks(connection: Any) -> list[Any]:
 
 
 def has_test_case_block(blocks: Iterable[object]) -> bool:
-    """Whether one of the blocks is that in which `TestCase` wraps a test."""
     return any(getattr(block, "_from_testcase", False) for block in blocks)
 
 

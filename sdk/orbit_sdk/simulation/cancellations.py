@@ -196,7 +196,6 @@ def is_spared(store: Store, task: TaskRow, calls: Calls) -> bool:
 
 
 def _was_reached(store: Store, root: TaskRow) -> bool:
-    """Whether a descendant is unfinished or was canceled."""
     left = _children_and_replays(store, root)
     while left:
         task = left.pop()

@@ -39,7 +39,6 @@ class LocalInquiries:
         self._given_up: set[Doubt] = set()
 
     def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
-        """Ask about each UNKNOWN task that is not yet in `asked`, and return whether any was decided."""
         with self._store.lock:
             unknown = [task for task in self._store.tasks.values() if task.state is TaskState.UNKNOWN]
         for task in unknown:

@@ -82,7 +82,6 @@ def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_b
 
 
 def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
-    """Whether a canceled task with the same unique key is still running."""
     others = _with_unique_key(tasks, task.document)
     return any(other.state is TaskState.RUNNING and other.cancel_requested for other in others)
 

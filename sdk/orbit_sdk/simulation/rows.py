@@ -122,7 +122,6 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= at
 
     def stopped_state(self, now: datetime) -> TaskState | None:
-        """Return the state in which it ends instead of running again, after a cancel request or its deadline."""
         if self.cancel_requested:
             return TaskState.CANCELED
         return TaskState.EXPIRED if self.is_past_deadline(now) else None

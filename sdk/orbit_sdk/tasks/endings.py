@@ -141,7 +141,6 @@ class Watcher:
             self._left.add(ending)
 
     def _report_erased(self, cause: Cause) -> None:
-        """Log an error, unless the follow-up task was enqueued before the task's arguments were erased."""
         try:
             self._client.get_task(reference_of(cause.key))
         except NotFound, PermissionDenied:
@@ -237,7 +236,6 @@ def restore_token_of(task: Task) -> str | None:
 
 
 def inheriting(restore_token: str | None) -> AbstractContextManager[None]:
-    """Return a context in which every submission has the token."""
     if restore_token is None:
         return nullcontext()
     return attempt_scope.entered(attempt_scope.current()._replace(restore_token=restore_token))

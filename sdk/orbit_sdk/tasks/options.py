@@ -264,7 +264,6 @@ class TaskOptions:
     def key_for(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters = NO_PARAMETERS
     ) -> str | None:
-        """Return the call's idempotency key, if the task has one."""
         return self._call(args, kwargs, parameters).key(self.key, "key", _idempotency_key)
 
     def tags_for(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> tuple[str, ...]:

@@ -84,7 +84,7 @@ def member_of(request: str, name: str) -> object:
 
 
 def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
-    """Return the table with a hint for this index. On SQLite, NOT INDEXED leaves only the primary key."""
+    """Return the table with an index hint. On SQLite, NOT INDEXED leaves only the primary key."""
     if database.vendor not in ("mysql", "sqlite"):
         return table
     if database.vendor == "mysql":

@@ -36,7 +36,6 @@ class OrbitCeleryConfig(AppConfig):
         register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> TaskLibrary | None:
-        """Return the Celery tasks for a starting worker of the backend `alias`, unless another backend carries them."""
         from orbit_sdk.contrib.celery.project import orbit_backend
         from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 

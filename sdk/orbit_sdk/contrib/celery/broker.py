@@ -14,7 +14,6 @@ def reads_from_orbit(app: Celery) -> bool:
 
 
 def _is_orbit(app: Celery, urls: object) -> bool:
-    """Return whether a broker setting selects Orbit. Of a list of URLs for failover, the first counts."""
     transport = app.conf.broker_transport
     if transport:
         return bool(transport == SCHEME)

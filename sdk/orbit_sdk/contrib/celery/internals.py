@@ -95,7 +95,7 @@ def _project_names() -> Iterator[Names]:
 
 
 def canvas_classes() -> tuple[type[Signature], ...]:
-    """The operator `|` creates the base class of `chain`."""
+    """Return the classes of chains, groups and chords. The operator `|` creates the base class of `chain`."""
     return celery.canvas._chain, celery.group, celery.chord
 
 
@@ -116,7 +116,7 @@ def is_fallback(app: Celery) -> bool:
 
 
 def registered_task(app: Celery, name: str) -> Task | None:
-    """Unlike `app.tasks`, this does not finalize the app."""
+    """Find a task without finalizing the app, as `app.tasks` would."""
     return app._tasks.get(name)
 
 

@@ -204,7 +204,7 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
 
 
 def find(celery_id: object, tenant: str | None) -> Revocation | None:
-    """A revocation that is older than KEEP_SECONDS comes without its signal."""
+    """Return the ID's revocation. One that is older than KEEP_SECONDS comes without its signal."""
     found = list(_revocations_of([reference_of(str(celery_id))], tenant))
     for revocation in found:
         if revocation.revoked_at < time.time() - KEEP_SECONDS:

@@ -53,7 +53,6 @@ def classified(app: Celery, message: Message) -> Message:
 
 
 def masking_errors_of(message: Message) -> AbstractContextManager[None]:
-    """Mask a sensitive message's arguments in reports of errors from sending it."""
     if message.secrecy != Secrecy.SENSITIVE:
         return nullcontext()
     body = _body_of(message)

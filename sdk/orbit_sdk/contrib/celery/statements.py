@@ -50,7 +50,7 @@ def find[M: models.Model](model: type[M], key: str) -> M | None:
 
 
 def update(model: type[models.Model], fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
-    """Return whether a row has matched `where`."""
+    """Update the rows, and return whether any matched `where`."""
     connection = connections[entries.database()]
     with connection.cursor() as cursor:
         cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))

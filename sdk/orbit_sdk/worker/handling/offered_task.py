@@ -46,7 +46,6 @@ class OfferedTask:
         return None if text is None else parse_instant(text)
 
     def masking(self) -> AbstractContextManager[None]:
-        """Return the context in which logs and errors hide the payload, if the task is sensitive."""
         return masking(self.payload, when=True) if self.sensitive else nullcontext()
 
     def __repr__(self) -> str:

@@ -226,7 +226,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 def _inode(descriptor: int) -> int | None:
-    """The inode tells a socket from a later one with the same descriptor."""
+    """Return the inode, which tells a socket from a later one with the same descriptor."""
     try:
         return os.fstat(descriptor).st_ino
     except OSError:

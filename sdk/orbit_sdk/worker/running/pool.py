@@ -35,7 +35,7 @@ class Loss(enum.Enum):
 
 
 def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
-    """With None, the attempt's lease expires instead."""
+    """Return the report of a lost attempt, or None to let its lease expire."""
     if loss is Loss.NOT_STARTED:
         return failure("PROCESS_NOT_STARTED", message, retryable=True)
     if context.cancel_reason == "LEASE_LOST":  # The child's death is the consequence, not the cause.

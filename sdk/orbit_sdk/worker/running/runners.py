@@ -159,7 +159,7 @@ class ThreadPool:
         self._usable = 0  # threads that are neither stuck nor about to end
 
     def submit(self, job: Callable[[], None], *, busy: int) -> None:
-        """`busy` counts the unfinished jobs, including this one. Call it from one thread only. Raises RuntimeError."""
+        """Start a job, from one thread only. `busy` counts the unfinished jobs with this one. Raises RuntimeError."""
         if self._usable < min(busy, self._size):
             self._start_thread()
         self._assign(job)

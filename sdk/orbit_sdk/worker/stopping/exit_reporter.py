@@ -67,7 +67,7 @@ async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
 
 
 def _is_answer(message: Mapping[str, object]) -> bool:
-    """`re` names the message that a reply answers."""
+    """Whether the message is a reply, in which `re` names the message that it answers."""
     return "re" in message or message["type"] in ("welcome", "error")
 
 

@@ -88,7 +88,7 @@ def serving_health(address: str | None) -> Iterator[Health]:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """An empty host means every IPv4 interface. Raises ConfigError."""
+    """Return the host and port. An empty host means every IPv4 interface. Raises ConfigError."""
     host, _, port = address.rpartition(":")
     is_short_number = address.isascii() and port.isdigit() and len(port) <= len(str(PORT_MAX))
     if not is_short_number or not 1 <= int(port) <= PORT_MAX:

@@ -42,7 +42,6 @@ def current_task() -> asyncio.Task[object] | None:
 
 
 def sibling_tasks() -> set[asyncio.Task[object]]:
-    """Return the other asyncio tasks that run the same function as this one."""
     own = current_task()
     if own is None:
         return set()

@@ -157,7 +157,7 @@ class ChildPublisher:
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
-        """Return None if a task has been pruned."""
+        """Return the tasks, or None if one has been pruned."""
         try:
             return _retry_until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:

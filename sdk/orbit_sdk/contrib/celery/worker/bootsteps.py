@@ -55,7 +55,7 @@ class Bootsteps:
         self._started: list[Step] = []
 
     def apply(self, parent: Any, **options: object) -> None:
-        """Steps that can be started add themselves to `parent.steps`. Raises Unsupported."""
+        """Create the steps. Those that can be started add themselves to `parent.steps`. Raises Unsupported."""
         for kind in self._kinds:
             with _refusing_on_error(kind):
                 if need := unmet_need(kind):
@@ -74,7 +74,7 @@ class Bootsteps:
                 self._started.append(step)
 
     def stop(self, parent: Any, *methods: str) -> None:
-        """As in Celery, all methods but `close` are called in reverse order."""
+        """Call the steps' methods. As in Celery, all but `close` are called in reverse order."""
         for method in methods:
             steps = self._started if method == "close" else reversed(self._started)
             for step in steps:
@@ -107,7 +107,6 @@ def unmet_need(kind: type[Step]) -> str | None:
 
 @contextmanager
 def _refusing_on_error(kind: type[Step]) -> Iterator[None]:
-    """Turn an error in the block into an Unsupported that names the step. Only log it if E013 is silenced."""
     try:
         yield
     except Exception as error:

@@ -232,7 +232,6 @@ class ManagedController(Controller):
         set_up_logging(self.app)
 
     def on_start(self) -> None:
-        """Send `celeryd_after_setup`, and warn about Celery's settings that this command's flags overrule."""
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
         for name, used in (("worker_concurrency", self.concurrency), ("worker_pool", "prefork")):
             configured = self.app.conf[name] or used

@@ -43,7 +43,6 @@ class PostponedRows:
         self._renew_at = time.monotonic() + RENEW_SECONDS
 
     def add(self, callback: Callable[[], object]) -> None:
-        """Run the callback in the open transaction, and postpone the rows that it inserts."""
         rows = _CallbackRows(self._alias)
         with rows.collecting():
             callback()

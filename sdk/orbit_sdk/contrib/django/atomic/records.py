@@ -253,5 +253,5 @@ def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _V
 
 
 def _quoted_names(connection: BaseDatabaseWrapper) -> tuple[str, str]:
-    """Return the quoted names of the table and of its column `key`, which is a reserved word."""
+    """Quote the table and its column `key`, which is a reserved word."""
     return connection.ops.quote_name(CompletionRecord._meta.db_table), connection.ops.quote_name("key")

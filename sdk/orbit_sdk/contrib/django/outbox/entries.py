@@ -285,7 +285,6 @@ def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
 
 
 def _insert(entry: OutboxEntry, alias: str) -> None:
-    """Insert the entry. If the database lacks a character of its request, store the same JSON with escapes."""
     try:
         with transaction.atomic(using=alias):  # The savepoint keeps the caller's transaction usable.
             entry.save(using=alias, force_insert=True)

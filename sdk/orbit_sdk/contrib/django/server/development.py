@@ -178,7 +178,7 @@ class DevelopmentNode:
             raise ConfigError(f"installing Orbit's server from {origin} failed; see {self._log}.\n{advice}")
 
     def _succeeds(self, command: list[str]) -> bool:
-        """Stop signals are deferred until `__exit__` is certain to end the process."""
+        """Run the command. Stop signals are deferred until `__exit__` is certain to end the process."""
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:
             process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603

@@ -87,7 +87,6 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
 
 
 def invalid_settings(node: NodeOptions) -> list[str]:
-    """Let the server validate its settings, and return its messages."""
     environ = server_environment(node, node.port)
     command = [_python(node), *_VALIDATOR]
     process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603

@@ -80,7 +80,6 @@ def given_server_source(location: str) -> ServerSource:
 
 
 def server_extras(database: str, *others: str) -> str:
-    """Return the extras as pip spells them: the driver for a database's URL or vendor, and `others`."""
     driver = _DRIVER_EXTRAS.get(database.strip().lower().partition(":")[0])
     names = sorted({name for name in (driver, *others) if name})
     return f"[{','.join(names)}]" if names else ""

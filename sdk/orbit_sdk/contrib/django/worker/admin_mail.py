@@ -63,7 +63,6 @@ class AdminMail:
         poll(stopping, self.send_failures, "mail ADMINS about failed tasks")
 
     def send_next(self) -> None:
-        """Send one alert about unknown outcomes, if one is due."""
         # A request without `kind` asks for unknown outcomes.
         for alert in self._claim({}):
             self._send(alert, "Check whether the work took effect, then record your decision:", self._link_of(alert))

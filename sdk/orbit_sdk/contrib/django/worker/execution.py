@@ -303,7 +303,6 @@ def _with_tenant(backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context
 
 
 def _send_signal(name: str, backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context) -> None:
-    """Send a Django signal. An error in a receiver is logged, and does not affect the task."""
     try:
         tenant = _with_tenant(backend, result, ctx) if signals.has_receivers(name) else nullcontext()
         with tenant, without_error_mail(backend, result), workflow_calls.unkeyed():

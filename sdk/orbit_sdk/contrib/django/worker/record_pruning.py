@@ -62,7 +62,7 @@ class RecordPruner:
         return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
-        """Delete the obsolete records in every database, and yield the size of each batch."""
+        """Yield the size of each deleted batch."""
         for alias in filter(has_records, _written_databases()):
             old_records = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
             for queue_id, handler in old_records.values_list("queue_id", "handler").distinct():

@@ -90,7 +90,6 @@ class ProjectTasks:
 
 
 def discover(alias: str) -> dict[str, DjangoTask]:
-    """Import the `tasks` modules of the installed apps, and return the backend's tasks by module path."""
     orbit_backend(alias)  # only checks the alias
     autodiscover_modules("tasks")
     return {path: task for (task_alias, path), task in OrbitBackend.known_tasks.copy().items() if task_alias == alias}
@@ -146,7 +145,6 @@ def loaded_task(path: str) -> DjangoTask | None:
 
 
 def outbox_entry(row: rows.Task) -> OutboxEntry | None:
-    """Return the outbox entry that the result id in `row`'s payload names, if it has the same handler."""
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None

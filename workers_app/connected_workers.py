@@ -93,7 +93,6 @@ class _Silent(NamedTuple):
 
 
 def unresponsive_workers(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the sessions that are marked as connected but have no recent heartbeat."""
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
     silent = filter_by_tenants(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)

@@ -450,7 +450,7 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 
 
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
-    """`overrides` take precedence over `given`, but do not count as set by the environment."""
+    """Completes and checks the settings. `overrides` win over `given`, but do not count as set by the environment."""
     configuration = _with_defaults(given, overrides)
     _require_mandatory_settings(configuration)
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:

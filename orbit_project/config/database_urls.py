@@ -59,7 +59,7 @@ class DatabaseUrl:
 
     @property
     def ssl_mode(self) -> str | None:
-        """A TLS file makes full verification the default. None leaves TLS to the client library."""
+        """The TLS mode. A TLS file makes full verification the default. None leaves TLS to the client library."""
         has_tls_file = any(name in TLS_FILE_OPTIONS for name in self.option)
         return self.option.get("ssl_mode", "VERIFY_IDENTITY" if has_tls_file else None)
 
@@ -133,7 +133,7 @@ def _parse_mysql(value: str) -> DatabaseUrl:
 
 
 def _parse_mysql_options(query: str) -> dict[str, str]:
-    """`SSL-CA` is read as `ssl_ca`, as in the option files of the MySQL client."""
+    """Parses the options. `SSL-CA` is read as `ssl_ca`, as in the option files of the MySQL client."""
     options: dict[str, str] = {}
     for written_name, text in parse_qsl(query, keep_blank_values=True):
         name = written_name.lower().replace("-", "_")

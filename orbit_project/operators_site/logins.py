@@ -73,7 +73,6 @@ def client_address(request: HttpRequest) -> str | None:
 
 
 def make_link(base_url: str) -> str:
-    """Returns a link that logs in as the first superuser. If there is none, creates one without a password."""
     if not settings.DEBUG:
         raise CommandError("one-time logins are available only on loopback with ORBIT_DEBUG=1")
     user = User.objects.filter(is_superuser=True, is_active=True).order_by("pk").first()

@@ -75,7 +75,7 @@ def access(
 
 
 def refused(refusal: Refusal) -> None:
-    """These requests get no line in the access log."""
+    """Counts and logs a refused request, which gets no line in the access log."""
     count_refusal(refusal)
     _log.info(
         "request rejected before it reached the application",

@@ -21,7 +21,7 @@ _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 
 
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
-    """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
+    """Returns the applications that the user is restricted to, or None for all."""
     user: object = request.user
     if isinstance(user, ProjectUser):
         return user.operator.application_ids

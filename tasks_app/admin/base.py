@@ -265,7 +265,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self.address("action", target.pk, action.name)
 
     def row_button(self, row: models.Model, *names: str) -> str:
-        """Links to the page of the first of these actions that applies to a list's row."""
         for action in self.object_actions:
             if action.name in names and action.applies_to(row):
                 link = '<a class="orbit-button orbit-button-small" href="{}">{}</a>'

@@ -99,7 +99,6 @@ def _share_tier(
 
 
 def _competing(left: Mapping[str, int], credit: dict[str, int]) -> list[str]:
-    """Returns the queues that have candidates left, and resets the credit of the others."""
     for queue in left:
         if left[queue] <= 0:
             credit[queue] = 0

@@ -164,7 +164,7 @@ class Offers:
         return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
 
     def withdraw_withheld(self, queue_id: str = "") -> None:
-        """Withdraws those of one queue, or of all."""
+        """Withdraws the withheld offers of one queue, or of all."""
         self.withdraw(
             [attempt for attempt in self._owned if attempt.is_withheld and queue_id in ("", attempt.queue_id)]
         )

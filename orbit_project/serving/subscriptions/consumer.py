@@ -41,7 +41,7 @@ class EventConsumer(AsyncWebsocketConsumer):
         self._serving.cancel()
 
     async def _serve(self) -> None:
-        """Before the accept, a close code becomes an HTTP status."""
+        """Serves the subscription. Before the accept, a close code becomes an HTTP status."""
         try:
             subscription = await self._subscribe()
             async with self._subscribers.admitted(subscription):

@@ -61,7 +61,6 @@ def highlighted(text: str) -> SafeString:
 
 
 def with_member_hidden(text: str | None, member: str) -> str | None:
-    """Replace the value of `member` with `HIDDEN` in a JSON object that Orbit wrote."""
     members = json.loads(text) if text else {}
     if members.get(member) is None:
         return text

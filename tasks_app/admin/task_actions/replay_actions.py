@@ -320,7 +320,7 @@ class CorrectSignalForm(ReasonForm):
             self.fields["steps"].help_text = note % {"names": _names(affected)}
 
     def clean(self) -> dict[str, Any]:
-        """Requires a changed payload, or sets the payload to None, which makes the new task wait for the signal."""
+        """Validates the payload. None makes the new task wait for the signal."""
         data = self.cleaned_data
         if data.get("correction") == Correction.WAIT_AGAIN:
             self.errors.pop("payload", None)

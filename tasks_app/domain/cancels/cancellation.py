@@ -17,7 +17,7 @@ CANCELABLE: Final = UNFINISHED
 
 
 def require_cancelable(row: TaskRow, revision: int | None) -> None:
-    """A task that is already being canceled passes."""
+    """Raises unless the task can be canceled, or is being canceled already."""
     if row.replayed_as is not None and revision is not None:
         require_revision(row, revision)  # The caller has not seen the replay, which its cancel would reach.
     if row.state is TaskState.CANCELED or was_requested(row):

@@ -221,7 +221,7 @@ def admit_project_user(application_name: str, login: Login) -> Operator:
 
 
 def project_operator(name: str, role: str, application_id: str) -> Operator:
-    """A role has the permissions of the group with its name, except those that concern the whole server."""
+    """Returns an operator with the permissions of the role's group, except those that concern the whole server."""
     granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
     names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
     rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS

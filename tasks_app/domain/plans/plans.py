@@ -255,7 +255,6 @@ def lock_max_plans(namespace_id: str) -> int | None:
 
 
 def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
-    """Paused and removed plans do not count."""
     if max_plans is None:
         return
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False, removed=False).count()

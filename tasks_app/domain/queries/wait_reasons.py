@@ -92,7 +92,6 @@ def register_worker_lookup(lookup: Callable[..., Sequence[Worker]]) -> None:
 
 
 def connected_workers(*namespace_ids: str) -> Sequence[Worker] | None:
-    """Returns the connected workers of the namespaces, or None if no lookup of workers is registered."""
     return None if _workers_of is None else _workers_of(*namespace_ids)
 
 

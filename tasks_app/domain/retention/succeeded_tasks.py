@@ -52,7 +52,7 @@ def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Skips the tasks that another transaction has locked."""
+    """Deletes the tasks, except those that another transaction has locked."""
     rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
     tasks = task_trees.detach(tx, [ExpiredTask(*row) for row in rows])
     if not tasks:
@@ -185,7 +185,7 @@ def deleted_until() -> str:
 
 
 def note_deleted(task_id: str) -> None:
-    """Call it in the transaction that deletes the task or its key."""
+    """Records the highest deleted ID. Call it in the transaction that deletes the task or its key."""
     if not ShortHistory.objects.exists():
         ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
     ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)

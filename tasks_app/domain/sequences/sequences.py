@@ -142,7 +142,7 @@ def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool
 
 
 def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:
-    """Starts at the old head's position, to skip the index entries of places that were deleted earlier."""
+    """Finds the new heads. It starts at the old heads' positions, to skip the index entries of deleted places."""
     select = (
         f"SELECT {', '.join(Place._fields)} FROM orbit_sequence_place{tx.dialect.force_index('place_in_sequence')}"
         " WHERE sequence_id = {sequence} AND position >= {start} ORDER BY position LIMIT 1"

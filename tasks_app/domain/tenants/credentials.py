@@ -320,7 +320,7 @@ def _end_after(tx: Tx, seconds: int) -> int:
 
 
 def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str | None = None) -> bool:
-    """Returns False if the credential had been revoked before. Raises NotFound."""
+    """Revokes the credential, or returns False if it was revoked before. Raises NotFound."""
     rows = Credential.objects.filter(credential_id=credential_id)
     credential = first_or_not_found(rows.select_for_update(), "no such credential")
     if credential.revoked_at is not None:

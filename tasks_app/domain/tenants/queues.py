@@ -265,7 +265,7 @@ def _check(options: QueueOptions, policy: Policy) -> None:
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
-    """A deleted queue can be read, but locking it for a change raises NotFound."""
+    """Returns the queue. A deleted one can be read, but locking it for a change raises NotFound."""
     rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
     principal.require_queue(queue_id)

@@ -39,7 +39,7 @@ class RankWriter:
 
 
 def _write_batch(queue_id: str) -> None:
-    """The slots are counted again. Adding this server's changes could count them twice, after another's recount."""
+    """Writes the turns, and recounts the slots. Adding changes could count them twice, after another's recount."""
     batch = deferred.unwritten.of(queue_id)
     changes = KeyChanges()
     changes.queues[queue_id].turns.extend(batch.turns)

@@ -40,7 +40,6 @@ def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -
 
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
-    """Maps the ids of started attempts within the scope to task ids."""
     started = with_ids(Attempt, attempt_ids)
     rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
     return {

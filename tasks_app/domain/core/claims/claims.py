@@ -122,7 +122,6 @@ def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
 
 
 def committed(outcome: ClaimOutcome) -> None:
-    """Records the metrics of a committed claim."""
     result = "claimed" if outcome.offers else (outcome.reason or EmptyReason.NO_WORK).value
     telemetry.CLAIMS.labels(result=result).inc()
     telemetry.CLAIMED.inc(len(outcome.offers))

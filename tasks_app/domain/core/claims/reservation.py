@@ -104,7 +104,6 @@ class ResourcePermits:
             self._free[ref] = resource_keys.free_permits(self._tx, ref, skip_locked=skip_locked)
 
     def acquire(self, task: TaskRow) -> bool:
-        """Takes a permit of the task's resource key, or hides the task from claims if none is free."""
         if task.resource_ref is None:
             return True
         free = self._free[task.resource_ref]
@@ -164,7 +163,7 @@ def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]
 
 
 def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:
-    """In a queue with fairness keys, the tasks without one take turns like one key."""
+    """Records the turn of the tasks without a fairness key, which take turns like one key."""
     if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
         ledger.keys.note_claim(task.queue_id, None)
 

@@ -1,8 +1,8 @@
-"""Every operation on tenants, tasks and plans. Views, admin pages and commands call these functions.
+"""Every operation on tenants, tasks and plans.
 
 `core` has the path of a plain task. Each of the others is a feature:
 
-    limits, fairness     quotas, start rates, pauses and resource keys; fairness keys
+    limits, fairness     quotas, start rates, pauses and resource keys; sharing a queue among fairness keys
     sequences, merging   tasks that run in order; calls that share a unique key or a debounce key
     workflows            steps, waits, signals and children
     cancels, controls    the parts of every cancel; canceling, replaying and hastening tasks
@@ -14,10 +14,14 @@
     retention, upkeep    deleting old rows; measurements and consistency checks
     recovery             making a restored database safe to use
 
-- A *plan* is what the manual calls a schedule: a definition that submits a task at set times.
+- An *application* is a tenant, and its *namespaces* contain its queues.
+- A *handler* is a task's function, identified by a name and a version.
+- A *plan* is what the manual calls a schedule.
 - A *principal* is what a caller may do: its actions, and its *scope*, the queues that it may use.
 - A *permit* is the room for one task under a `max_running` or a resource key's limit.
 - An *open step* must not run twice, and has begun without a known outcome.
+- A *replay* is a new task that repeats one that ended without success, its *original*.
 - A *dead letter* is a failed task that has been neither replayed nor dismissed.
+- A task's *revision* is a counter that shows whether it has changed since a caller saw it.
 - A *bookmark* says where a read of an index can start, so that it skips dead rows on PostgreSQL.
 """

@@ -1,4 +1,4 @@
-"""Commits a tenant's finishes, releases and starts, and a claim, in one transaction, called a *cycle*.
+"""Commits a tenant's *items* (finishes, releases and starts of tasks) and a claim in one transaction, a *cycle*.
 
 A transaction costs about the same for one task as for thirty. If it fails or waits for a lock, it is retried in parts,
 so that a claim or start never delays a finish.
@@ -103,7 +103,7 @@ def _lock_and_read_for_claim(
 
 
 def _may_advance_sequence(items: Sequence[Item]) -> bool:
-    """Whether a task of a sequence finishes. The claim must then read the index afterwards, to see the next task."""
+    """Whether a task of a sequence finishes. The claim must then look for tasks afterwards, to see the next one."""
     return any(isinstance(item, FinishItem) and item.successor_queue_id for item in items)
 
 
@@ -118,7 +118,7 @@ def _claim(
     if not _all_slots_freed(items, results):
         return _CLAIM_AGAIN
     if ledger.makes_tasks_claimable:
-        ledger.flush(is_last=False)  # Those tasks may come first in dispatch order, so the index is read again.
+        ledger.flush(is_last=False)  # The newly claimable tasks may come first, so `first_read` is out of date.
         return claims.claim_alongside(ledger, request, batch.grants)
     return claims.claim_alongside(ledger, request, batch.grants, first_read)
 

@@ -44,9 +44,9 @@ class Source(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A decision and its reason. `result` is JSON text; `error` is (code, message, details as JSON text).
+    """`result` is JSON text, and `error` is (code, message, details as JSON text).
 
-    With CONTINUE, `step` names the open step that completed, and `result` is the result of that step.
+    With CONTINUE, `step` names the open step that completed, and `result` is that step's.
     """
 
     decision: Decision
@@ -69,10 +69,7 @@ def reconcile(
     actor: Actor,
     check: Callable[[], None] | None = None,
 ) -> TaskRow:
-    """Resolves an UNKNOWN task.
-
-    `check` runs under the task's lock, and raises to refuse the decision.
-    """
+    """Resolves an UNKNOWN task in its own transaction. `check` runs under the task's lock, and raises to refuse."""
 
     def run(tx: Tx, *, may_be_done: bool = False) -> TaskRow:
         row = lock_own(tx, principal, task_id)
@@ -207,7 +204,7 @@ def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Ac
 
 
 def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
-    """Sets a step's result. `operator` is None for a worker's result."""
+    """`operator` is None for a worker's result."""
     try:
         step = task_steps.put(name, StepState.DONE, result)
     except steps.StepRefused as refused:
@@ -216,7 +213,7 @@ def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: s
 
 
 def count_corrections(task_id: str) -> int:
-    """Counts the corrections, which forms compare because they do not change the task's revision."""
+    """A correction keeps the task's revision, so forms compare this count to detect another operator's."""
     return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
 
 

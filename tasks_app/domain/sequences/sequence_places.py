@@ -1,8 +1,7 @@
-"""Gives new tasks their places in their sequences, and keeps a submission from passing a refused one.
+"""Gives new tasks their places, and keeps a submission from passing a refused one.
 
-The first task of a sequence may submit children, even if the tasks behind it have filled the quota. Otherwise a task
-that needs a child could never finish, and the queue would stay full. So the waiting tasks do not count against a
-submission that descends from the first task. Their number is the submission's *room*.
+A head must be able to submit children even if the tasks behind it have filled the quota, or it could never finish. So
+those tasks do not count against a submission that descends from the head. Their number is the submission's *room*.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +28,7 @@ _MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}
 
 
 class _OrderedGroup(NamedTuple):
-    """Submissions whose order of acceptance matters. `field` and `noun` name the group in an error."""
+    """`field` and `noun` name the group in an error."""
 
     field: str
     noun: str
@@ -63,7 +62,9 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 
 
 def _may_run(new: NewTask) -> bool:
-    """A task that ends on arrival needs no place, but a marked one becomes UNKNOWN instead, and may be retried."""
+    """A task that arrives canceled or expired needs no place. But if it may have run before a restore, it becomes
+    UNKNOWN instead, and may be retried.
+    """
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.restored_at
     return not ends_at_once
 
@@ -75,7 +76,7 @@ def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) ->
         (sequence_id, namespace_id, key, _NO_HEAD, tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
     )
     insert, params = insert_statement("orbit_sequence", columns, rows)
-    # The insert must neither fail on an existing row nor change it, so it sets `head_id` to its stored value.
+    # This leaves an existing row unchanged.
     keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
     return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])
 

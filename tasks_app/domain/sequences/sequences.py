@@ -1,4 +1,4 @@
-"""Moves sequences forward when their tasks end (docs/internals/decisions/keys.md).
+"""Moves sequences forward when their tasks end.
 
 If the next head cannot be woken yet, the sequence gets a `recheck_at` for a sweep. Places change only while the
 sequence's row is locked, so a task that is accepted while the head ends is not missed.
@@ -69,8 +69,8 @@ class NewHead(NamedTuple):
 class Changes:
     def __init__(self) -> None:
         self.sequence_ids: set[str] = set()
-        self.leaving: set[str] = set()  # the tasks that give up their places
-        self.rechecked: set[str] = set()  # the sequences whose `recheck_at` is being served
+        self.leaving: set[str] = set()
+        self.rechecked: set[str] = set()  # the sequences that a sweep is rechecking
         self.tasks: dict[str, TaskRow] = {}  # the locked tasks whose changes the ledger has yet to write
 
     def __bool__(self) -> bool:
@@ -142,7 +142,7 @@ def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool
 
 
 def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:
-    """Finds the new heads. It starts at the old heads' positions, to skip the index entries of deleted places."""
+    """Deletes the places of `leaving`, and finds the new heads. Starting at the old heads skips dead index entries."""
     select = (
         f"SELECT {', '.join(Place._fields)} FROM orbit_sequence_place{tx.dialect.force_index('place_in_sequence')}"
         " WHERE sequence_id = {sequence} AND position >= {start} ORDER BY position LIMIT 1"
@@ -154,7 +154,7 @@ def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collec
 
 
 def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
-    # A task that is accepted while another with its unique key is stopping gets a delay, so only those are checked.
+    # A task must wait while a canceled one with its unique key still runs. Admission gives such a task a `due_at`.
     must_wait = overlaps.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
     for task, due_at in heads:

@@ -1,13 +1,13 @@
 """Tracks debounced submits, so that only the last task of each debounce group runs.
 
-A group is a run of submits with the same queue, handler and debounce key, each replacing the task of the one before. It
-is over as soon as its newest task has started or ended. The tasks of the next group *follow* one that has started,
-which means that claims wait for its end (docs/internals/decisions/keys.md).
+A group's submits have the same queue, handler and debounce key. It is over once its newest task has started or ended.
+The next group's tasks *follow* one that has started: claims wait for its end. That includes an ended task with `losses`
+(expired leases), whose worker may still be running it.
 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task.
 
-A call from an outbox can arrive after a later one. If that one's task is still waiting, it replaces the late call.
+Calls from an outbox can arrive out of order, so each has a *position*. A late call is replaced by the waiting task.
 """
 
 import hashlib
@@ -47,14 +47,14 @@ class GroupRow(NamedTuple):
 
 class _Replacement(NamedTuple):
     successor_id: str
-    actor: Actor | None  # who has made the arriving call; None for the credential
+    actor: Actor | None  # who made the arriving call; None for the credential
 
 
 class DebounceGroups:
     def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
         self.replaced: dict[str, _Replacement] = {}
         self.merging_calls: list[MergingCall] = []
-        self.follows: dict[str, str | None] = {}  # id of a new task -> the started task that it must wait for
+        self.follows: dict[str, str | None] = {}  # by new task: the task that it follows
         self._tasks = tasks
         self._last_started: dict[str, str | None] = {}
         self._stored: set[str] = set()
@@ -93,7 +93,7 @@ class DebounceGroups:
             self.replaced[group.task_id] = _Replacement(task.task_id, submission.actor)
             self.merging_calls.append(MergingCall(group.task_id, task.task_id, task.task_id, task.tags))
             began_at = group.began_at
-        # A direct call keeps the position, so that it is not replaced by a call that is older than its predecessor.
+        # A call without an outbox keeps the group's position, so that late calls are still recognized.
         position = self._positions[group_id] = submission.position or latest_position
         self.follows[task.task_id] = self._last_started.get(group_id)
         self._open[group_id] = OpenGroup(task.task_id, began_at, task.available_at)
@@ -132,7 +132,6 @@ def _to_follow_after(newest: TaskRow) -> str | None:
 
 
 def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:
-    """Locks the groups in the order of their IDs."""
     group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
     if not group_ids:
         return []
@@ -147,7 +146,7 @@ def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[Grou
 
 
 def _group_id(request: SubmitRequest) -> str | None:
-    """Returns the group's stored ID. It leaves out the handler's version, so that a group outlasts a deploy."""
+    """Leaves out the handler's version, so that a group outlasts a deploy. The stored format must never change."""
     if request.debounce is None:
         return None
     identity = json.dumps([request.queue_id, request.handler, request.debounce.key])

@@ -1,8 +1,8 @@
 """Keeps a claim from starting a task beside another one with its debounce key or unique key.
 
 A debounced task is a *follower* of the last task with its key that has started, and waits until that one has ended,
-retries included. A unique key names at most two tasks that may run, the newest and the borrower. Neither kind waits for
-an UNKNOWN task that only an operator can resolve.
+retries included. A unique key's newest task and borrower take turns. No task waits for an UNKNOWN one that only an
+operator can resolve.
 
 A claim locks the other task, so that no operator or other claim restarts it unseen.
 """
@@ -37,13 +37,13 @@ def must_wait(ledger: Ledger, tasks: Sequence[TaskRow]) -> set[str]:
         if others.is_pending(task.follows_id) and not is_awaited:  # A parent that waits may be waiting for this child.
             waiting.add(task.task_id)
         elif earlier is not None and earlier.state is TaskState.UNKNOWN:
-            # A decision to run it again then cancels it, because it would overwrite the work of the newer call.
+            # If an operator retries the earlier task, it is canceled instead: it would overwrite the newer call's work.
             ledger.note(earlier, changes={"superseded_by": task.task_id})
     return waiting
 
 
 class _Others:
-    """The tasks that a claim's own may have to wait for."""
+    """The tasks that the claimed ones may have to wait for."""
 
     def __init__(self, tx: Tx, task_ids: Collection[str]) -> None:
         self.unfinished: dict[str | None, TaskRow] = {}
@@ -60,7 +60,7 @@ class _Others:
         return task_id in self._running
 
     def is_pending(self, task_id: str | None, *, if_started: bool = False) -> bool:
-        """Whether the task may be running, or will run without a decision. `if_started` leaves out a first run."""
+        """Whether the task may be running, or will run without an operator. `if_started` leaves out a first run."""
         row = self.unfinished.get(task_id)
         will_run = row is not None and row.state in WAITING and (row.attempts > 0 or not if_started)
         return will_run or self.may_be_running(task_id)
@@ -74,7 +74,7 @@ def _waits_for_unique_key(tx: Tx, task: TaskRow, key: KeyUsers, others: _Others)
         return others.may_be_running(key.borrower_id) if task.attempts else others.is_pending(key.borrower_id)
     if task.task_id == key.borrower_id:
         return others.is_pending(key.newest_id, if_started=True)
-    # The task was UNKNOWN, and others have had the key since. It starts only once their claims can see its loan.
+    # The task was UNKNOWN and has lost its key. It must first borrow it and commit, so that other claims see it.
     if not others.is_pending(key.borrower_id):
         overlaps.try_to_borrow(tx, key, task.task_id)
     return True

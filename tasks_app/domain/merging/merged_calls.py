@@ -1,6 +1,6 @@
-"""Records the calls that share a debounced or unique task, so that a cancel of one leaves the task to the others.
+"""Records the calls of each merge, so that a cancel of one call leaves the task to the others.
 
-A cancel that reaches only some calls of a merge withdraws those, and ends the task only if no call is left
+Such a cancel *withdraws* its calls, and ends the task only if no call still *wants* it
 (docs/internals/decisions/workflows.md).
 """
 
@@ -34,11 +34,11 @@ class MergingCall(NamedTuple):
 
 
 class Calls(NamedTuple):
-    """The calls of a task that a cancel means. If it names none, it means the task itself."""
+    """The calls that a cancel withdraws. If it names none, it cancels the task outright."""
 
-    references: tuple[str, ...] = ()  # The reference of the call that created the task means the task itself.
+    references: tuple[str, ...] = ()  # The reference of the call that created the task cancels it outright too.
     tags: tuple[str, ...] = ()
-    parent_id: str | None = None  # the calls that this task has published
+    parent_id: str | None = None  # the calls that this task has made
     own_call: bool = False  # the call that created the task
 
 
@@ -102,7 +102,7 @@ def merge_ids(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def withdraw(merge_id: str, task_id: str, calls: Calls) -> bool:
-    """Withdraws calls from a task's merge. Returns False, and changes nothing, if `calls` means the task itself."""
+    """Withdraws the calls. Returns False, and changes nothing, if the task must be canceled outright."""
     of_merge = MergedCall.objects.filter(merge_id=merge_id)
     call_ids = set(of_merge.filter(call_id__in=calls.references).values_list("call_id", flat=True)) - {task_id}
     if call_ids != set(calls.references):

@@ -1,16 +1,16 @@
-"""Lets a second unfinished task have a unique key, by a *loan*, and keeps it waiting while a canceled one still runs.
+"""Handles the cases in which two unfinished tasks have the same unique key.
 
-The key's row in `UniqueKey` names the newest task with that key. A second row, the loan, names the *borrower*:
+A borrower is one of these:
 
-- An older task that was UNKNOWN or stopping when a call took its key. It may still run, or run again.
+- An older task that was UNKNOWN or stopping when a call took its key.
 - The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
   duplicate would be a deadlock, because that task waits for the replay.
 
-The lock on the first row protects both.
+The lock on the key's row protects the loan too.
 
 Canceling a task frees its unique key at once, but its worker needs time to stop it. Submissions and sweeps therefore
-postpone the next task with that key by `RECHECK_US` at a time. Because that task is checked again and again, the
-transaction that ends the canceled task needs no lock or statement to wake it.
+postpone the next task with that key by `RECHECK_US` at a time, so the transaction that ends the canceled task need not
+wake it.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ RECHECK_US: Final = US_PER_SECOND // 2
 
 
 class KeyUsers(NamedTuple):
-    """The tasks that a key's row and its loan name. They may have ended."""
+    """These tasks may have ended."""
 
     key_id: str
     newest_id: str | None
@@ -64,7 +64,7 @@ def loan_statements(loan: str, task_id: str | None) -> list[Query]:
 
 
 def key_id(queue_id: str, handler: str, unique_key: str) -> str:
-    """Returns the ID of a key's row. It has no handler version, so that a key still applies after a deploy."""
+    """Leaves out the handler's version, so that a key still applies after a deploy."""
     return _stored_id([queue_id, handler, unique_key])
 
 
@@ -73,7 +73,7 @@ def loan_id(key_id: str) -> str:
 
 
 def _stored_id(parts: list[str]) -> str:
-    """Hashes the parts. The IDs are stored, so the format must never change."""
+    """The IDs are stored, so the format must never change."""
     return hashlib.sha256(json.dumps(parts).encode("ascii")).hexdigest()[:32]
 
 

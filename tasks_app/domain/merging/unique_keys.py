@@ -1,11 +1,10 @@
-"""Keeps at most one unfinished task for each queue, handler and unique key (docs/internals/decisions/keys.md).
+"""Decides whether a submission takes its unique key, joins the holder or is refused.
 
-Each key has a row, which names the newest task with that key. Only the rows need a lock, because a task that has ended
-never becomes unfinished again.
+A key applies within a queue and a handler. Only the keys' rows need a lock, because a task that has ended never becomes
+unfinished again.
 
-A task that is UNKNOWN, is being canceled, or is only waiting to be marked as expired, holds no key, because a call that
-joined it might not run. But while it may still be running, the next task must wait, so it *borrows* the key from that
-one.
+A task that is UNKNOWN, is being canceled, or has passed its deadline unstarted, holds no key, because a call that
+joined it might not run. If it may still be running, it becomes the borrower, so that the next task waits for it.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -29,7 +28,7 @@ from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED, Policy, TaskState
 
 MARK_DIGITS: Final = 8
-# The SQL condition that the task `t` is being canceled or has passed its deadline. The parameter is the current time.
+# The parameter is the current time.
 _IS_ENDING: Final = (
     "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
 )
@@ -49,7 +48,7 @@ class _Task(NamedTuple):
 
 class UniqueKeys:
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
-        """`newest` maps the id of each key or loan to the task that its row names. `tasks` has those that exist."""
+        """`newest` maps the ID of each key or loan to the task that its row names."""
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
         self._newest = dict(newest)
         self._tasks = dict(tasks)
@@ -61,7 +60,7 @@ class UniqueKeys:
         return bool(self._newest)
 
     def receipt_to_join(self, submission: Submission, *, is_canceled: bool) -> Receipt | None:
-        """Returns the receipt of the task that the submission joins, if any. A canceled call joins no other call."""
+        """A call that arrives canceled joins no holder."""
         # After a restore has erased a task, the outbox resends every call that shared it, each with the task's id as
         # `recovered_id`. The first call creates the task again, and the others join it.
         recovered = self._tasks.get(submission.recovered_id or "")
@@ -95,14 +94,14 @@ class UniqueKeys:
             return
         previous = self._tasks.get(self._newest[key_id] or "")
         borrower = self._tasks.get(self._newest.get(loan_id(key_id)) or "")
-        # Only one task runs at a time. If that may be the borrower, it is not the previous task.
+        # A key has one loan. A borrower that may still be running keeps it, since `previous` then cannot be running.
         if previous is not None and previous.is_interrupted and not (borrower and borrower.may_still_act):
             self._lend(key_id, previous.receipt.task_id)
         self._newest[key_id] = receipt.task_id
         self._taken.add(key_id)
 
     def note_unknown(self, task_id: str) -> None:
-        """Notes that an admitted task becomes UNKNOWN at once, so that the later submissions do not join it."""
+        """Keeps later submissions from joining a new task that becomes UNKNOWN at once."""
         if task_id in self._tasks:
             self._tasks[task_id] = self._tasks[task_id]._replace(holds_key=False, is_interrupted=True)
 
@@ -157,12 +156,11 @@ def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
 
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
-    """Locks the submissions' keys, in the order of their ids."""
     ids_or_none = {_key_id(submission.request) for submission in submissions}
     key_ids = sorted(key_id for key_id in ids_or_none if key_id is not None)
     if not key_ids:
         return UniqueKeys({}, {})
-    # This inserts the missing rows and leaves the others unchanged. Unlike a locking read, it also locks new keys.
+    # Unlike a locking read, this upsert also locks new keys. It changes no existing row.
     insert, params = insert_statement("orbit_unique_key", ["key_id"], [[key_id] for key_id in key_ids])
     tx.execute(f"{insert} {tx.dialect.on_conflict('orbit_unique_key', ['key_id'], {'task_id': '{old}'})}", params)
     row_ids = [*key_ids, *map(loan_id, key_ids)]
@@ -178,10 +176,9 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
 
 
 def new_task_id(submission: Submission, now_us: int) -> str:
-    """Returns the id for a new task.
+    """A unique task's ID ends with a *mark*, a short hash of its idempotency key.
 
-    A unique task's id ends with a *mark*, a short hash of its idempotency key, so that a recovery from a backup can
-    tell which of its calls created it.
+    A recovery from a backup can thus tell which call created the task.
     """
     task_id = ids.new_id(now_us)
     if submission.request.unique_key is None:
@@ -190,7 +187,7 @@ def new_task_id(submission: Submission, now_us: int) -> str:
 
 
 def mark_of(idempotency_key: str) -> str:
-    """Returns the key's mark. Outboxes store these digits, so they must never change."""
+    """Outboxes store these digits, so they must never change."""
     return reference_of(idempotency_key)[:MARK_DIGITS]
 
 

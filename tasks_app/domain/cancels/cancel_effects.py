@@ -1,4 +1,4 @@
-"""Finds the `on_failure` and `on_settled` tasks that a bulk cancel has caused, so that repeating it spares them.
+"""Finds the follow-up tasks that a bulk cancel has caused, so that repeating it spares them.
 
 Such a task inherits the tags of the canceled one, and often shares its queue, so it matches the same filter.
 """
@@ -20,9 +20,9 @@ _WAS_CANCELED = Q(state=TaskState.CANCELED) | Q(cancel_requested_at__isnull=Fals
 
 
 def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids: Sequence[str]) -> set[str]:
-    """Returns the follow-up tasks of canceled tasks that match `criteria`, and their children.
+    """Returns those of the tasks that follow up a canceled task that matches `criteria`.
 
-    The idempotency key of a follow-up task names its cause.
+    A follow-up task's idempotency key names its cause. A child is judged by its parent's key.
     """
     caused: set[str] = set()
     for batch in in_batches(task_ids):

@@ -17,9 +17,8 @@ CANCELABLE: Final = UNFINISHED
 
 
 def require_cancelable(row: TaskRow, revision: int | None) -> None:
-    """Raises unless the task can be canceled, or is being canceled already."""
     if row.replayed_as is not None and revision is not None:
-        require_revision(row, revision)  # The caller has not seen the replay, which its cancel would reach.
+        require_revision(row, revision)  # The cancel would pass on to a replay that the caller may not have seen.
     if row.state is TaskState.CANCELED or was_requested(row):
         return
     if row.state not in CANCELABLE:
@@ -35,7 +34,6 @@ def was_requested(row: TaskRow) -> bool:
 def add_cancel(
     ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, request_data: dict[str, Any] | None = None
 ) -> None:
-    """Cancels a cancelable task with the ledger's next flush, or records the request if it is running or UNKNOWN."""
     revision = row.revision  # The ledger raises the row's revision, and the audit entry needs the earlier one.
     data = {"reason": reason} if reason else None
     requested = {"cancel_requested_at": ledger.tx.now_us}
@@ -49,6 +47,6 @@ def add_cancel(
     else:
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
         ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
-        if row.state not in FINAL_STATES:  # An atomic attempt may have committed, so the task has become UNKNOWN.
+        if row.state not in FINAL_STATES:  # The ledger has chosen UNKNOWN, as an atomic attempt may have committed.
             ledger.note(row, changes=requested)
     ledger.write_audit(actor, "task.cancel", row, revision=revision, reason=reason)

@@ -1,7 +1,8 @@
 """Applies a bulk cancel to the tasks that were enqueued before it, but reach Orbit after it.
 
-Orbit cannot search a project's outbox, so it stores the filter, and relays say when each task was enqueued. A matching
-task is accepted and canceled in one transaction, so that it has a result and its idempotency key is taken.
+Orbit cannot search a project's outbox, so it stores the filter as a *standing cancel*, and relays say when each task
+was enqueued. A matching task is accepted and canceled in one transaction, so that it has a result and its idempotency
+key is taken.
 """
 
 import json
@@ -18,12 +19,12 @@ from tasks_app.domain.queries.reads import TaskView
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind
 
-TRANSIT_US_MAX: Final = US_PER_SECOND  # A sender's clock counts as right if it differs by no more than this.
+TRANSIT_US_MAX: Final = US_PER_SECOND
 _CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
 
 
 class Criteria(NamedTuple):
-    """What an arriving task must match. None matches everything. The field names are part of the stored form."""
+    """None matches everything. The field names are part of the stored form."""
 
     queue_ids: Sequence[str] | None = None
     states: Sequence[str] | None = None
@@ -72,10 +73,7 @@ class StandingCancel(NamedTuple):
 
 
 def store(namespace_ids: Sequence[str], cancel: StandingCancel) -> None:
-    """Stores the cancel for each namespace. Storing it twice has no further effect.
-
-    The caller must have checked the actor's permission.
-    """
+    """A duplicate does no harm. The caller must have checked the actor's permission."""
 
     def run(tx: Tx) -> None:
         models.StandingCancel.objects.bulk_create(
@@ -110,9 +108,9 @@ def exists(namespace_id: str, enqueued_at: int | None) -> Query:
 
 
 def clock_correction(sent_at: int) -> int:
-    """Returns what to add to a sender's times to get the database's, given when it sent its request.
+    """Returns what to add to a relay's times to get the database's, given when it sent its request.
 
-    A small difference is assumed to be the request's time in transit, and is not corrected.
+    A small difference is assumed to be the request's time in transit.
     """
     monotonic_us = time.monotonic_ns() // 1000
     # The estimate usually saves reading the database's clock.

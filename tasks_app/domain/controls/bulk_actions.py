@@ -35,13 +35,14 @@ from tasks_app.models import Burst, Operation, Task
 from tasks_app.states import REPLAYABLE, TaskState
 
 TRANSACTION_TASKS_MAX: Final = 50
-# Retention keeps a debounce group's row while its newest task can be replayed, so any other task has had a later call.
+# Retention keeps a debounce group's row while its newest task can be replayed. So a debounced task that no such row
+# names has had a later call.
 _HAS_LATER_CALL: Final = Q(is_debounced=True) & ~Exists(Burst.objects.filter(task_id=OuterRef("pk")))
 _REPLAYS_OUTDATED_CALL: Final = Q(first_task_id__isnull=False) & Exists(
     Task.objects.filter(_HAS_LATER_CALL, pk=OuterRef("first_task_id"))
 )
 
-Selection = Mapping[str, int | None]  # in order: each task's ID, and the revision that it must have, if any
+Selection = Mapping[str, int | None]
 Result = Receipt | Outcome | OrbitError | None  # of a replay, of a cancel, of a refusal, and of any other success
 IsOver = Callable[[], bool]
 
@@ -52,8 +53,8 @@ class Report:
 
     results: dict[str, Result] = field(default_factory=dict)
     cancellations: Cancellations = field(default_factory=Cancellations)
-    failure: Exception | None = None  # It ended the run in the first transaction that has no results.
-    last_tried: Sequence[str] = ()  # After a failure, these are the tasks of that transaction.
+    failure: Exception | None = None  # It ended the run.
+    last_tried: Sequence[str] = ()  # the tasks of the transaction that failed
 
     @property
     def is_outage(self) -> bool:
@@ -76,16 +77,16 @@ class Verb(ABC):
 
 
 class SelectiveVerb(Verb):
-    """A verb for which only ordinary tasks share a transaction. `apply` gets each of the others alone.
+    """A verb that changes *ordinary* tasks, the simple cases, in a shared transaction. `apply` gets each other alone.
 
-    A task is *ordinary* if it meets `ORDINARY` and has the expected revision.
+    An ordinary task meets `ORDINARY` and has the expected revision.
     """
 
     ORDINARY: ClassVar[Q]
 
     @abstractmethod
     def apply_together(self, principal: Principal, batch: Selection) -> Mapping[str, Result]:
-        """Changes the first tasks in one transaction, and returns their results. They may have changed since the read.
+        """Changes as many of the first tasks as it can in one transaction, after checking them again.
 
         `apply` gets the remaining tasks, or all of them after an error.
         """
@@ -158,7 +159,7 @@ class _Runner:
         if not self.report.results and self.is_over():  # A single task is enough to make progress.
             return
         try:
-            # If one task stays locked, half of the time remains for the tasks before it.
+            # If a lock makes this time out, half of the time remains for trying the tasks one by one.
             with transaction_deadline(time.monotonic() + seconds_left() / 2):
                 self.report.results |= verb.apply_together(self.principal, batch)
         except Unavailable, CommitOutcomeUnknown:  # Every task of the batch may have been changed.
@@ -169,7 +170,7 @@ class _Runner:
 
 @dataclass(frozen=True, slots=True)
 class Cancel(Verb):
-    """Cancels the tasks, whatever their revisions. A task that is DEFERRED or UNFINISHED has to be repeated."""
+    """Ignores the revisions."""
 
     STATES = CANCELABLE
 
@@ -182,8 +183,6 @@ class Cancel(Verb):
 
 @dataclass(frozen=True, slots=True)
 class Replay(SelectiveVerb):
-    """Replays the tasks. The idempotency key of each replay is `key_prefix` and the ID of its original."""
-
     STATES = REPLAYABLE
     # Replaying an earlier call of a debounce group would overwrite the work of the latest one.
     ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(

@@ -1,8 +1,7 @@
-"""Cancels the tasks that match a filter, page by page, for the HTTP API. Every function here is safe to repeat.
+"""Cancels the tasks that match a filter, in two passes and page by page, for the HTTP API.
 
-Canceling one task can let another start that is about to be canceled. So a cancel makes two passes over the matches
-(docs/internals/decisions/workflows.md). The first *defers* the tasks whose end would let another start, and the second
-cancels those.
+Every function here is safe to repeat. A returned position of None means that nothing remains. `cancel_on_arrival`
+stores the filter, for the matching calls that are still in an outbox.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -55,12 +54,8 @@ def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tup
 def cancel_page(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, *, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
-    """Cancels the next tasks that match.
-
-    The oldest go first, because they are closest to starting. A task that the first pass leaves alone still matches in
-    the second, and has its result then.
-    """
-    # Calls that share a task have the same queue and handler, but their own tags and parents.
+    """Cancels the next matches, oldest first, because those are closest to starting."""
+    # Several calls can share a unique or debounced task. Only those with the filter's tag or parent are withdrawn.
     calls = Calls(tags=() if wanted.tag is None else (wanted.tag,), parent_id=wanted.parent_task_id)
     cancel = replace(cancel, calls=calls)
     done, rest = _continue_passes(principal, wanted, cancel, start, is_over)
@@ -104,7 +99,7 @@ def _continue_passes(
 def _position_after_first_pass_page(
     start: Position, rest: Position | None, began_at: int, *, needs_second_pass: bool
 ) -> Position | None:
-    """The second pass begins at the first page that needs it. `rest` is None after the last page of a pass."""
+    """The second pass begins at the first page that needs it."""
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None
         deferred_after = start.after
@@ -122,7 +117,6 @@ def _cancel_next(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
     task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
-    # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
     # Canceling a task can submit its follow-up task, which may match the filter too. Those are not canceled.
     spared: set[str] = set()
@@ -150,7 +144,7 @@ def _cancel(
 def _cancel_shared_tasks(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, *, handled_ids: Collection[str]
 ) -> Cancellations:
-    """Withdraws the matching calls whose work is done by a task with other tags or another parent."""
+    """Withdraws the matching calls that were merged into a task with other tags or another parent."""
     if wanted.tag is not None and wanted.parent_task_id is None:
         task_ids = merged_calls.tasks_wanted_with_tag(principal.namespace_id, wanted.tag)
     elif wanted.parent_task_id is not None and wanted.tag is None:

@@ -1,4 +1,7 @@
-"""Replays the oldest tasks that match a filter, for the HTTP API. The selection is stored with the idempotency key."""
+"""Replays the oldest tasks that match a filter, for the HTTP API.
+
+The selection is *frozen*: stored with the idempotency key, so that a repeated request covers the same tasks.
+"""
 
 import hashlib
 import json
@@ -44,10 +47,7 @@ _FAMILIES_PER_READ: Final = 25
 
 @dataclass(frozen=True, slots=True)
 class ReplayCriteria:
-    """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag.
-
-    If `priority` is None, each task keeps its own.
-    """
+    """`priority` is that of the replays. If it is None, each task keeps its own."""
 
     queue_id: str
     states: frozenset[TaskState] = frozenset({TaskState.FAILED})
@@ -65,10 +65,9 @@ class ReplayedItem(NamedTuple):
 def replay_many(
     principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
-    """Replays a selection, children first, until `is_over()` returns True.
+    """A repeated key returns the same receipts, and retries the tasks that were rejected or not reached.
 
-    Repeating the key covers the same tasks, returns the same receipts, and retries the tasks that were rejected or not
-    reached. Errors are raised only before the first replay.
+    Errors are raised only before the first replay.
     """
     sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
     # Callers' keys cannot contain a space, so an item's key never collides with one of them.
@@ -151,7 +150,7 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
 
 
 def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
-    """Adds the matching descendants of the `oldest` tasks, each before its parent, up to the limit.
+    """Adds the matching descendants, each before its parent, because a replayed parent reads its children's outcomes.
 
     If the limit is reached within a family, the parent is left out.
     """
@@ -166,9 +165,7 @@ def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[
 
 
 def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
-    """The queue and the state are compared in Python, so that the database cannot prefer their index to the primary
-    key.
-    """
+    """Compares the queue and the state in Python, so that the database cannot prefer their index to the primary key."""
     open_tasks = with_ids(Task, task_ids).filter(Replay.ELIGIBLE)
     rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")
     return [

@@ -1,8 +1,4 @@
-"""Applies the cancels that a relay delivers from a project's outbox.
-
-With `defer`, the relay has further tasks to cancel, so a task whose end would let others start is answered DEFERRED and
-canceled later.
-"""
+"""Applies the cancels that a relay delivers from a project's outbox. `defer` asks for the first pass only."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -58,10 +54,7 @@ class RelayedCancel(Reasoned):
 def cancel_for_relay(
     principal: Principal, requests: Mapping[str, CancelRequest], actor: Actor
 ) -> dict[str, CancelAnswer]:
-    """Cancels the tasks for up to `WORK_SECONDS`, and returns the answers by task ID.
-
-    Tasks that are missing or outside the principal's scope have no answer.
-    """
+    """Tasks that are missing or outside the principal's scope have no answer."""
     cancels = {task_id: cancel_of(request, actor) for task_id, request in requests.items()}
     ends_at = time.monotonic() + WORK_SECONDS
     done = cancel_tasks(principal, cancels, is_over=lambda: time.monotonic() >= ends_at)

@@ -62,8 +62,8 @@ WAS_UNDONE: Final = Q(
     state=TaskState.CANCELED,
     replayed_from__isnull=False,
 )
-# Matches the tasks whose replay takes no unique key, place in a sequence, parent or steps. None of their attempts is
-# uncounted (`uncounted_attempts`).
+# Matches the tasks that can be replayed together: they have no unique key, sequence, parent or steps to pass on, and no
+# *uncounted* attempt, such as one that ended in a wait and so raised `max_attempts`.
 IS_ORDINARY: Final = Q(
     ~Exists(Child.objects.filter(child_id=OuterRef("pk"))),
     ~Exists(Step.objects.filter(task_id=OuterRef("pk"))),
@@ -93,10 +93,9 @@ def replay(
     actor: Actor | None = None,
     operation: Operation = Operation.TASK_REPLAY,
 ) -> Receipt:
-    """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its payload, priority, steps and signals.
+    """Resubmits a task, by default with its payload, priority, steps and signals.
 
-    Raises the errors of a submission, NotFound, FailedPrecondition (wrong state, or its unique key is held) and
-    AlreadyExists (already replayed with another key; `details` identifies the new task).
+    Raises FailedPrecondition if its unique key is held, and AlreadyExists if it was replayed with another `key`.
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
@@ -115,7 +114,7 @@ def replay(
     own = Task.objects.filter(task_id=source_id, namespace_id=principal.namespace_id)
     source = own.select_related("handler", "resource").first()
     if source is None:
-        return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # it may have been pruned since
+        return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # retention may have deleted it since
     request = _replay_request(principal, source, priority, delay_ms, edits.payload, _added_attempts(source))
     steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
     handler_ref = None
@@ -243,7 +242,7 @@ def _submission(
 
 
 def _continuation(source: Task, *, is_corrected: bool) -> dict[str, Any]:
-    """Returns the columns that mark a replay as continuing the work of `source`."""
+    """The first task's ID lets the replay find the children of earlier runs. A *correction* is an edit of the input."""
     return {"first_task_id": source.first_task_id or source.task_id, "is_corrected": is_corrected or None}
 
 
@@ -282,7 +281,8 @@ def _replay_request(
     retry = NEVER
     mode = mode_of(task.retry_mode, task.retry_on_request)
     if mode != RetryMode.NEVER:
-        # The task is not locked, so the count may include later attempts. The result is therefore kept at 1 or more.
+        # The replay gets the original allowance, without uncounted attempts. Their count was read without a lock and
+        # may be too high.
         attempts = max(task.max_attempts - added_attempts, 1)
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
         retry = RetryPolicy(mode, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
@@ -411,12 +411,11 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
 
 
 def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> None:
-    """Takes a FAILED task out of the dead letters. Idempotent."""
     dismiss_together(principal, {task_id: revision}, reason=reason, actor=actor)
 
 
 def dismiss_together(principal: Principal, revisions: Mapping[str, int], *, reason: str, actor: Actor) -> None:
-    """Dismisses tasks in one transaction. If one of them is refused, it raises and dismisses none."""
+    """Takes FAILED tasks out of the dead letters. If one is refused, it raises and dismisses none."""
 
     def run(tx: Tx) -> None:
         locked = lock(tx, revisions)

@@ -1,10 +1,11 @@
-"""Makes delayed and retrying tasks due at an operator's request, and shortens the waits of postponed tasks.
+"""Makes delayed and retrying tasks due at an operator's request, and postponed tasks at a worker's.
 
-At an operator's request, only `available_at` changes. The sweep and the claim then treat the task like any other that
-has become due, so every pause and limit applies. Becoming due has no event and keeps the revision.
+Only `available_at` changes. The sweep and the claim then treat the task like any other that has become due, so every
+pause and limit applies. Becoming due has no event and keeps the revision. A bulk request leaves out the tasks that have
+changed since `as_of`, so that it does not hasten a task again after another failure.
 
-A worker *postpones* a task, for example to keep a rate limit. If it can run such tasks sooner than it expected, it has
-the first few made due earlier. The cost of that does not grow with the number of postponed tasks.
+A worker *postpones* a task, for example to keep a rate limit. If it can run such tasks sooner than it expected, it
+advances only those that it can run within `HORIZON_US`, so the cost does not grow with their number.
 """
 
 from collections.abc import Collection, Mapping
@@ -81,7 +82,7 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
-    # A wait cannot be cut short. If its own end has passed, the task is only postponed or throttled.
+    # A workflow's wait cannot be cut short. If its end has passed, the task is only postponed or throttled.
     wait = waits.current(row) if row.attempts else None
     if wait is not None:
         is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
@@ -136,7 +137,10 @@ class _Postponed(NamedTuple):
 def advance_postponed(
     principal: Principal, queue_ids: Collection[str], handler: str, *, delay_ms: int, interval_ms: int
 ) -> int:
-    """Makes one task due after `delay_ms`, and one more per interval. Returns how many waits it has shortened."""
+    """Makes a handler's first postponed task due after `delay_ms`, and one more per interval.
+
+    Returns how many waits it has shortened.
+    """
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
     offsets = range(delay_ms * US_PER_MS, HORIZON_US, max(1, interval_ms * US_PER_MS))[:TASKS_MAX]

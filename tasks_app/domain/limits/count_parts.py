@@ -1,7 +1,8 @@
 """Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/transactions.md).
 
 A limit needs the whole count in one row, so setting one closes the parts. A queue has parts exactly when its
-`parts_folded_at` is set. Parts are added and removed only while the queue's row is locked.
+`parts_folded_at` is set. Parts are added and removed only while the queue's row is locked. A periodic job opens and
+folds them.
 """
 
 import threading
@@ -19,7 +20,7 @@ from tasks_app.models import Application, CountPart, Node, NodeState, Queue
 
 LIMITS: Final = ("max_unfinished", "max_running")
 NODE_SILENCE_SECONDS_MAX: Final = 30
-# The `writer` of the part that the processes which are not servers share, such as management commands.
+# The part that management commands and other processes without a server share.
 _SHARED_WRITER: Final = ""
 _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "application__") for name in LIMITS})
 
@@ -27,11 +28,11 @@ _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "applicatio
 class Part(NamedTuple):
     queue_id: str
     application_id: str
-    writer: str  # the incarnation of a server, or `_SHARED_WRITER`
+    writer: str  # the incarnation (ID) of a server process, or `_SHARED_WRITER`
 
 
 class ProcessParts:
-    """What this process knows about its parts. If that is wrong, an update matches no row, which causes a restart."""
+    """What this process knows about its parts. If that is wrong, an update matches no row and is retried."""
 
     def __init__(self) -> None:
         self.incarnation = ""
@@ -48,7 +49,7 @@ class ProcessParts:
         return parts
 
     def note_written(self, queue_ids: Collection[str]) -> None:
-        """Notes the queues in which the periodic job may open parts."""
+        """The periodic job opens parts only in queues whose counts have changed."""
         with self._lock:
             self._written.update(queue_ids)
 
@@ -62,7 +63,7 @@ this_process = ProcessParts()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
-    """Returns the update of a part, which matches no row if the part is closed."""
+    """The update matches no row if the part is closed."""
     sql = (
         "UPDATE orbit_count_part SET unfinished = unfinished + %s, running = running + %s"
         " WHERE queue_id = %s AND writer = %s"
@@ -123,7 +124,7 @@ def _forget_own_parts(queue_ids: Collection[str]) -> None:
 
 
 def fold(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Folds the queues' parts. It skips locked queues and parts, and waits for no lock once it has locked a part."""
+    """Folds the parts. It skips locked queues and parts, and waits for no lock once it has locked a part."""
     queues = with_parts(lock_queues(tx, queue_ids, skip_locked=True))
     if not queues:
         return
@@ -143,7 +144,7 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def close(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Folds and deletes the queues' parts. Unlike `fold`, it waits for the transactions that have written them."""
+    """Unlike `fold`, this waits for the transactions that have written the parts."""
     queues = with_parts(lock_queues(tx, queue_ids))
     if not queues:
         return
@@ -160,7 +161,7 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def close_application(tx: Tx, application_id: str) -> None:
-    """Closes the parts of all queues of an application, and locks it so that no part can be opened."""
+    """Also locks the application, so that no part can be opened."""
     queues = Queue.objects.filter(application_id=application_id).values_list("pk", flat=True)
     close(tx, list(queues))
     list(Application.objects.select_for_update().filter(pk=application_id).values_list("pk"))
@@ -169,7 +170,7 @@ def close_application(tx: Tx, application_id: str) -> None:
 
 
 def wait_for_writers(tx: Tx, queue_id: str) -> None:
-    """Waits for the open transactions that have written a queue's parts, by locking them. The queue must be locked."""
+    """Waits for the open transactions that have written the queue's parts. The caller must have locked the queue."""
     tx.rows(*lock_parts_query(tx, [queue_id]))
 
 

@@ -27,7 +27,7 @@ class Gate(NamedTuple):
 
     @property
     def free_permits(self) -> int | None:
-        """How many more tasks may run, or None without a limit. It is negative if the limit was lowered too far."""
+        """It is None without a limit, and negative above one."""
         return None if self.max_running is None else self.max_running - self.running
 
     @property

@@ -1,4 +1,4 @@
-"""Writes the holds with which snoozed tasks keep the other tasks of a queue or a fairness key from starting.
+"""Writes holds. A task that *snoozes* (asks to run again later) can pause its queue or fairness key meanwhile.
 
 A hold is a time that claims and starts compare with the clock, so nothing has to end it. Like a pause, it does not stop
 a concurrent transaction that has already read the limits.
@@ -29,10 +29,7 @@ class Holds:
         return (queue_id, None) in self._until or (queue_id, key) in self._until
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
-        """Stores each hold, unless a later one exists.
-
-        `lock` names all queues that the transaction updates. They are locked together in ID order, to avoid deadlocks.
-        """
+        """`lock` names all queues that the transaction updates. They are locked in ID order, to avoid deadlocks."""
         queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(lock)})"
         tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(lock))
         statements: list[Query] = []
@@ -47,7 +44,7 @@ class Holds:
 
 
 def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
-    """Returns the statement that holds a key. One without settings gets a row that expires with the hold."""
+    """A key without settings gets a row that expires with the hold."""
     weight, is_paused, tokens_at = 1, False, 0
     row = (queue_id, key, weight, is_paused, tokens_at, until, until)
     sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [row])

@@ -1,4 +1,4 @@
-"""Decides whether a fairness key may run another task.
+"""Decides whether a fairness key may run another task. An *idle* gate has the key's limits, but counts no tasks yet.
 
 Gates are read without locks. The ledger's flush reads them again under the queue's lock, and makes the final decision.
 """
@@ -14,8 +14,7 @@ from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import TaskState
 
-# A key's row stores its remaining starts as `tokens`. That unit does not depend on the rate, so a changed rate keeps
-# the remaining starts.
+# The unit of the column `tokens` does not depend on the rate, so a changed rate keeps the remaining starts.
 TOKENS_PER_START: Final = 1_000_000
 
 # The SQL below expects `orbit_queue` under the alias `q` and `orbit_fairness_key` under the alias `k`.
@@ -29,7 +28,7 @@ HAS_KEY_LIMITS_SQL: Final = (
 
 
 class KeySettings(NamedTuple):
-    """A key's own settings. None means that the queue's default applies."""
+    """None means that the queue's default applies."""
 
     weight: int = 1
     max_running: int | None = None
@@ -95,7 +94,7 @@ class KeyGate(NamedTuple):
         return None
 
     def next_start_at(self, now_us: int) -> int | None:
-        """Returns when a hold or the start rate allows the next claim, or None if the key does not wait for a time."""
+        """Returns when a hold or the start rate allows the next claim, if one of them prevents it."""
         reason = self.closed_reason(now_us)
         if reason is ClosedReason.HELD:
             return self.held_until

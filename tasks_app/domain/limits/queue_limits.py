@@ -13,8 +13,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 
-# To follow `FROM orbit_queue q`. It gives one row per paused handler of the queue's namespace, with its number in
-# `h.handler_ref`. If no handler is paused, it gives one row in which that column is NULL.
+# To follow `FROM orbit_queue q`. It gives one row per paused handler, or a single row with a NULL `h.handler_ref`.
 PAUSED_HANDLERS_JOIN_SQL: Final = (
     "LEFT JOIN orbit_handler_pause p ON p.namespace_id = q.namespace_id"
     " LEFT JOIN orbit_handler h ON h.namespace_id = p.namespace_id AND h.handler = p.handler"
@@ -37,7 +36,6 @@ class QueueLimits(NamedTuple):
 
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
-    """Returns a query with one row for each paused handler of a queue, and at least one."""
     where = f"q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
     return f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}", [*queue_ids, namespace_id]
 
@@ -52,7 +50,7 @@ def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
 
 
 def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
-    """Returns the limits in the rows of either query, and sets the transaction's clock."""
+    """Parses the rows of either query above, and sets the transaction's clock."""
     queues: dict[str, QueueLimits] = {}
     for now_us, paused_ref, queue_id, application_id, weight, paused, has_keys, has_key_limits, *rest in rows:
         tx.set_now(now_us)

@@ -22,7 +22,7 @@ from tasks_app.models import Queue
 
 
 class RunningLimit(Exception):
-    """The queue or application has reached `max_running`. This is a normal result of a claim or start, not an error."""
+    """The queue or application has reached `max_running`. This is a normal result of a claim or start."""
 
 
 def counter_statements(
@@ -34,11 +34,10 @@ def counter_statements(
 ) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
-    The function raises QueueFull, ApplicationFull, RunningLimit or Restart. Only increments are checked against a
-    limit.
+    The function raises QueueFull, ApplicationFull, RunningLimit or Restart, which reruns the transaction.
 
     `parts` are this process's parts in ID order, which take the deltas instead of the queues' rows. A part is written
-    even if its delta is zero, because deferred changes of fairness keys rely on its lock.
+    even if its delta is zero, because `fairness/deferred.py` relies on its lock.
     """
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
@@ -172,10 +171,9 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
 
 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
-    """Returns the update that spends `amount` starts of a queue's or an application's start budget.
+    """The update matches no row if the budget is below `amount` starts.
 
-    It matches no row if the budget is too small. It computes `StartBudget.level_now` in SQL, so that concurrent
-    transactions cannot spend the same starts.
+    It computes `StartBudget.level_now` in SQL, so that concurrent transactions cannot spend the same starts.
     """
     now, period = f"{now_us:d}", "start_rate_per_ms * 1000"
     # The bucket is full after one period at most. Capping the elapsed time there keeps every product within 64 bits.

@@ -60,10 +60,7 @@ class Changes:
 
 
 def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
-    """Writes the permits in use, and moves waiters between lanes to match. Returns the tasks that became claimable.
-
-    Keys are locked in the order of their IDs. Raises NoPermit if one has too few permits left.
-    """
+    """Writes the permits in use, and moves waiters between lanes to match. Returns the tasks that became claimable."""
     opened: list[Opened] = []
     for resource_ref, change in sorted(changes.held.items()):
         held, limit = _lock_key(tx, resource_ref)
@@ -113,20 +110,20 @@ def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
 
 
 def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int | None:
-    """Locks the key and returns its free permits; with `skip_locked`, None if another transaction has locked it."""
+    """Locks the key. With `skip_locked`, returns None if another transaction has locked it."""
     row = _key_row(tx, resource_ref, skip_locked=skip_locked)
     return None if row is None else max(0, row.limit - row.held)
 
 
 def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
-    """Returns (resource_ref, free permits) by task ID, for those of the tasks that have a key. Takes no locks."""
+    """Returns (resource_ref, free permits) by task ID. Takes no locks."""
     tasks = with_ids(Task, task_ids).filter(resource__isnull=False)
     rows = tasks.values_list("task_id", "resource_id", "resource__namespace__resource_limit", "resource__held")
     return {task_id: (resource_ref, limit - held) for task_id, resource_ref, limit, held in rows}
 
 
 def hide_from_claims(tx: Tx, task_id: str) -> None:
-    """Hides a locked KEYED task whose key turned out to be busy. The key must be locked."""
+    """The task and its key must be locked."""
     _set_lane(tx, [task_id], Lane.KEYED, Lane.HELD)
 
 
@@ -168,7 +165,7 @@ def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow
 
 
 def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
-    """Returns the (queue, handler) pairs with HELD tasks, using one index seek per group regardless of its size."""
+    """Finds the groups with hidden waiters, with one index lookup per group regardless of its size."""
     index = tx.dialect.force_index("task_waiting_for_resource")
     sql = (
         f"SELECT queue_id, handler_ref FROM orbit_task{index} WHERE resource_ref = %s AND state = %s AND lane = %s"
@@ -177,7 +174,7 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
     base = [resource_ref, _READY, Lane.HELD.value]
     queue_id, handler_ref = "", -1
     while True:
-        # Two seeks instead of a row comparison, which not every optimizer turns into a range.
+        # Not every optimizer turns a row comparison into a range, so there are two queries.
         same_queue, next_queue = tx.queries(
             (sql.format(after="queue_id = %s AND handler_ref > %s"), [*base, queue_id, handler_ref]),
             (sql.format(after="queue_id > %s"), [*base, queue_id]),

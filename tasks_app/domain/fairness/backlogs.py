@@ -4,9 +4,8 @@ Under the queue's lock, each transaction sees the tasks of all earlier ones. Lim
 never deleted while its group has a claimable task. A row that a crash has left stale is corrected by the next submit
 for its key, or by maintenance.
 
-Start rates are token buckets in `orbit_fairness_key`. A key that takes its rate from the queue's defaults has no
-settings, so it gets a temporary row for its bucket. One start counts as `per_us` units in a `StartBudget`, and as
-`TOKENS_PER_START` units in the column `tokens`.
+Budgets are stored in `orbit_fairness_key`, where a key without settings gets a row that expires when its bucket is
+full. One start counts as `per_us` units in a `StartBudget`, and as `TOKENS_PER_START` units in the column `tokens`.
 """
 
 from collections import defaultdict
@@ -149,8 +148,9 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
 
 
 def _always_counted(changes: QueueChanges) -> list[str]:
-    """Counting corrects a stale share. Keys that only had tasks claimed or ended change too often to be counted each
-    time.
+    """Returns the keys whose slots are counted even without limits, which corrects a stale share.
+
+    Keys that only had tasks claimed or ended change too often for that.
     """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 
@@ -219,7 +219,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
         share = key_choice.share_of(gate.running, gate.weight)
         state = _KeyState(share, turn, turn_at, opens_at(gate, now_us))
         rows = snapshot.rows[key]
-        gained_groups = changes.keys[key].groups  # They have a new claimable task, so each needs a row.
+        gained_groups = changes.keys[key].groups
         if gained_groups:
             missing = gained_groups - {row.group for row in rows}
             inserts += [(queue_id, key, *group, *state) for group in sorted(missing)]
@@ -242,7 +242,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
 
 
 def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
-    """Returns the gate with the transaction's starts spent. Its counts already include the claimed tasks."""
+    """Spends the transaction's starts. The gate's counts already include the claimed tasks."""
     budget = gate.budget
     if change.starts and budget is not None:
         level = budget.level_now(now_us) - change.starts * budget.per_us

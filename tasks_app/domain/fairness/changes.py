@@ -1,6 +1,7 @@
 """Collects what a transaction does to fairness keys, so that the keys' rows can be updated once, at its end.
 
-Until then, claims and starts in the same transaction read it to allow for what is not written yet.
+Until then, claims and starts in the same transaction read it to allow for what is not written yet. A task is *opened*
+when a free permit of its resource key makes it claimable.
 """
 
 from collections import defaultdict
@@ -46,8 +47,6 @@ class QueueChanges:
 
 
 class KeyChanges:
-    """The changes of one transaction, by queue. `bool()` of it is False if the transaction touches no key."""
-
     def __init__(self) -> None:
         self.queues: defaultdict[str, QueueChanges] = defaultdict(QueueChanges)
         self._round_robins: dict[str, RoundRobin] = {}
@@ -87,13 +86,16 @@ class KeyChanges:
                 self.note_claimable(task.queue_id, task.fairness_key, group)
 
     def note_read(self, queue_id: str, read: RoundRobin) -> None:
-        """Records what a claim has read. Known keys keep their positions, since the rows lack the earlier claims."""
+        """Keeps a claim's copy of the round robin.
+
+        Known keys keep their positions, because the rows do not show this transaction's earlier claims.
+        """
         known = self._round_robins.setdefault(queue_id, read)
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         round_robin = self._round_robins.get(queue_id)
-        # If the claim has not read the round robin, the clock is None, and is worked out when the changes are written.
+        # Without a copy, the clock is worked out when the changes are written.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
         self.queues[queue_id].turns.append(served)
         if key is not None:

@@ -1,7 +1,7 @@
 """Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
 That changes only the order of the keys, which a job can write a little later. Until then, this server's claims see the
-changes in `unwritten`. This applies only while the queue has count parts.
+changes in `unwritten`, which has one *batch* for each queue.
 
 A transaction that sets a limit locks all count parts, and `apply` locks this server's part before it checks for limits.
 So either the check sees the new limit, or the other transaction waits and then counts these tasks against it.
@@ -49,7 +49,7 @@ class Unwritten:
         self.wakeup.set()
 
     def remove(self, queue_id: str, written: Batch) -> None:
-        """Removes a batch that has been written. Changes that were added since `of` returned it remain."""
+        """Changes that were added since `of` returned the batch remain."""
         with self._lock:
             keys, turns = self.of(queue_id)
             rest = Batch(keys[len(written.keys) :], turns[len(written.turns) :])
@@ -62,12 +62,12 @@ unwritten = Unwritten()
 
 
 def applies_to(queue_id: str) -> bool:
-    """Whether this process has a part in the queue, and is a server, since only servers write the batches."""
+    """Whether this process has a part in the queue and is a server, since only servers write the batches."""
     return bool(count_parts.this_process.incarnation) and queue_id in count_parts.this_process.parts
 
 
 def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> bool:
-    """`locked_parts` names the queues whose parts the transaction will write."""
+    """Whether the changes can be deferred. `locked_parts` names the queues whose parts the transaction will write."""
     for queue_id, queue in changes.queues.items():
         if not applies_to(queue_id):
             return False
@@ -84,7 +84,7 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
             return False
     if unwritten.queues_with_limits.isdisjoint(changes.queues):
         return True
-    # A queue is known to have limits, so check now, and forget those queues that no longer have any.
+    # The limits that this server remembers may be gone, or may concern other keys.
     rows = tx.rows(*_limits_query(tx, changes))
     unwritten.queues_with_limits.difference_update(queue_id for queue_id, has_limits, _ in rows if not has_limits)
     return not any(is_affected for _, _, is_affected in rows)

@@ -1,4 +1,4 @@
-"""Updates the ranking of fairness keys in a transaction that only ends attempts.
+"""Updates the shares of fairness keys in a transaction that only ends attempts, as a shortcut for `backlogs.py`.
 
 Most keys have no settings, so one statement lowers their shares without reading them. Keys with a weight or limits are
 read and recomputed, because they may open again.
@@ -18,7 +18,7 @@ from tasks_app.rules import key_choice
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Runs the statements `after`, which must lock the queues, and then updates the keys. Returns their row counts."""
+    """Runs `after`, which must lock the queues, then updates the keys. Returns the row counts of `after`."""
     queues = {queue_id: queue.keys for queue_id, queue in changes.queues.items()}
     share_updates = [_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items()]
     queries = [_rows_with_settings_query(tx, queue_id, keys) for queue_id, keys in queues.items()]

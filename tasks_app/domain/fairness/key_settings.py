@@ -26,7 +26,7 @@ _IS_RESTRICTED = Q(paused=True) | Q(max_running__isnull=False) | Q(start_rate_st
 
 
 def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
-    """Replaces the key's settings. They also apply to the tasks that are already queued."""
+    """The settings also apply to the tasks that are already queued."""
     # A transaction that found the key without limits locks only its count part, not the queue. Wait for such
     # transactions to end, so that the new limits count the tasks that they claim.
     count_parts.wait_for_writers(tx, queue_id)

@@ -1,7 +1,8 @@
 """Functions as tasks: define with `@app.task`, send with `.delay`, run with `app.run_worker()`.
 
 The terms of `orbit_sdk.tasks` apply. A *flow* is a chain, a group or a chord. Each of its *parts* is a nested flow or a
-*signature*, which is one call of a task.
+*signature*, which is one call of a task. In a Django project with tenants, a *scope* adapts a call's keys and tags to
+its tenant.
 """
 
 from orbit_sdk.app.app import App

@@ -18,7 +18,7 @@ from orbit_sdk.lazy import project_part
 
 
 class AppClient:
-    """The part of an App that reaches Orbit. Sending and handles need no more of it."""
+    """The part of an App that reaches Orbit."""
 
     def __init__(self, config: Config, client: OrbitClient | None) -> None:
         self.config = config

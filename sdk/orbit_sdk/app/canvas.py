@@ -66,7 +66,7 @@ class Signature:
 
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         task = self.task
-        # This submission is never sent. It only turns the options, some of which are functions, into values.
+        # This submission is never sent. It only turns options that are functions into values.
         base, scope = SubmitTask(task.queue, task.name, None), sending.tenants().current_scope()
         builder = CallBuilder(base, self._options(inherits_key), task._parameters, scope)
         members = builder.template(self.args, self.kwargs).members()
@@ -139,8 +139,8 @@ class Flow:
             self.then._check_arguments(follows=True, inherits_key=inherits_key)
 
     def _check_length(self, *, has_deadline: bool) -> None:
-        """Raises InvalidRequest for a flow that would exceed a limit after some of its parts have run."""
-        # The flow's task records a step for each part of a chain, or two if the chain has a deadline.
+        # Exceeding a limit later would leave the flow half done. The flow's task records a step for each part of a
+        # chain, or two if the chain has a deadline.
         if self.kind != "chain":
             what, parts_max = self.kind, GROUP_PARTS_MAX
         elif has_deadline:
@@ -214,7 +214,7 @@ class Flow:
             sensitive=any(part_task.options.sensitive for part_task in self.tasks),
         )
         if key is not None:
-            check_key(key)  # Callers catch InvalidRequest for this, as with the client.
+            check_key(key)  # `TaskOptions` would raise ConfigError, but callers catch InvalidRequest.
         options = TaskOptions.of_call(
             {"key": key, "expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce, "tags": tags}
         )
@@ -225,11 +225,11 @@ class Flow:
         call = Outgoing(*builder.key((), {}, payload, for_outbox=first.app.config.outbox), template, payload)
 
         def legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-            """Build what earlier releases sent: unmarked Decimals, and only the priority that each task declares."""
+            """Build what earlier releases sent, so that repeating one of their calls under its key is no conflict."""
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return [replace(task, payload=shortened({"flow": flow}), priority=priority)]
 
-        # A flow has no definition that a deploy could change, so each of its options counts as the caller's.
+        # A repeated key tolerates options that a deploy has changed. A flow has no definition, so none may differ.
         definition = Definition(overridden=OPTIONS, other_forms=legacy_forms)
         with masking_errors(flow_json, when=base.sensitive):
             handle = send(first.app, call, definition)
@@ -290,7 +290,6 @@ def _common_fairness_key(flow: Mapping[str, Any]) -> str | None:
 
 
 def _fairness_keys(part: Mapping[str, Any]) -> Iterator[str | None]:
-    """Yield the fairness key of each signature in a part's JSON."""
     if "handler" in part:
         yield part.get("fairness_key")
         return

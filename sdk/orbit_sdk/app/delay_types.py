@@ -18,8 +18,6 @@ D = TypeVar("D")
 
 
 class DelayMethod[F_co, H_co]:
-    """Submits a task. It takes the arguments of the function `F_co` and a `priority`, and returns `H_co`."""
-
     # fmt: off
     @overload  # type: ignore[no-overload-impl]  # `AppTask` has the implementation.
     def __call__(self: DelayMethod[Callable[P, object], H_co], *args: P.args, **kwargs: P.kwargs) -> H_co: ...

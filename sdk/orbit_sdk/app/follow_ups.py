@@ -54,7 +54,7 @@ class AppFollowUps:
                 pause, last_failure = CHECK_SECONDS, type(error)
 
     def run_once(self) -> int:
-        """Handle one page of each kind, and return how many endings there were."""
+        """Handle one page of endings for each option, and return their number."""
         return sum(watcher.run_once() for watcher in self._watchers.values())
 
     def catch_up(self) -> None:
@@ -69,7 +69,10 @@ def names_with(app: App, option: str) -> set[str]:
 def follow(
     app: App, submit: Callable[[str, SubmitTask], object], cause: Cause, may_pass: tuple[type[Exception], ...] = ()
 ) -> bool:
-    """Call `submit` with the follow-up task's key and request, if any. Return False if the App lacks the task."""
+    """Submit the follow-up task of `cause`, if any. Return False if the App lacks the ended task.
+
+    Errors in `may_pass` are temporary, and are raised for a retry.
+    """
     of_version = (task for task in app.tasks.values() if task.version == cause.handler_version)
     task = next((task for task in of_version if cause.handler in task.names), None)
     if task is None:

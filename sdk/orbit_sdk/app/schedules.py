@@ -43,7 +43,7 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
 
 
 def declared_tasks(app: App) -> list[DeclaredTask]:
-    """Return the tasks that the plans of `set_schedule` follow. Such a plan is not declared in code."""
+    """Describe the tasks, so that the plans of `set_schedule` get their current names, queues and options."""
     return [
         DeclaredTask(task.name, task.version, task.queue, task.priority, task.options, partial(_run_of, task))
         for task in app.tasks.values()

@@ -81,7 +81,7 @@ def check_before_sending(app: AppClient, task: SubmitTask) -> None:
 
 
 def policy_of_app(app: AppClient) -> Policy | None:
-    """The policy (STRICT or AGED) of the App's namespace, or None if finding it out would need a request."""
+    """Return the namespace's policy, or None if finding it out would need a request."""
     if app.config.outbox:
         _outbox()  # It raises ConfigError outside a Django project.
         policy: Policy | None = project_part("policy")()

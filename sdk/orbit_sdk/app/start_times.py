@@ -14,7 +14,7 @@ from orbit_sdk.tasks.options import HORIZON
 
 
 def with_start_time(task: SubmitTask, delay: float | timedelta | None, run_after: datetime | None) -> SubmitTask:
-    """Return `task` with that start time. A time in the past starts the task immediately."""
+    """A time in the past starts the task immediately."""
     if delay is not None and run_after is not None:
         raise ConfigError("delay cannot be combined with run_after")
     if delay is not None:

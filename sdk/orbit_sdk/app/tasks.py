@@ -169,10 +169,10 @@ class AppTask[**P, R](Schedulable):
         with masking_errors([args, kwargs], when=bool(options.get("sensitive") or self.options.sensitive)):
             given_key = options.get("key")
             if given_key is not None and not callable(given_key):
-                check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
+                check_key(given_key)  # `TaskOptions` would raise ConfigError, but callers catch InvalidRequest.
             builder = self._builder(priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
             call = self._outgoing(builder, args, kwargs or {})
-            # Under a repeated key, only the options that this call has not chosen may differ.
+            # A repeated key tolerates options that a deploy has changed, but not those that this call chose.
             chosen = {"priority": priority, "queue": queue, **options}
             overridden = [*(name for name, value in chosen.items() if value is not None), *cleared_by(options)]
             handle = send(self.app, call, Definition(self.options.aliases or (), overridden, _legacy_forms))
@@ -397,7 +397,7 @@ def _with_tenant(ctx: Context, payload: object = None) -> AbstractContextManager
 
 
 def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    """Return the submission as earlier releases sent it, which was without marks on its Decimals."""
+    """Build what earlier releases sent, so that repeating one of their calls under its key is no conflict."""
     return [replace(task, payload=unmarked(task.payload))]
 
 
@@ -415,7 +415,7 @@ def _load_handler(module: str, name: str, version: str) -> Callable[[Context, An
 
 
 def default_name(function: Callable[..., Any]) -> str:
-    """Return `module.qualname`. For a script, the file name replaces `__main__`."""
+    """For a script, the file name replaces `__main__`."""
     module = function.__module__
     if module in ("__main__", "__mp_main__"):  # The second is its name in a child process.
         main = sys.modules[module]

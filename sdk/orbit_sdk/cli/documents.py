@@ -74,7 +74,7 @@ def _items_in_document(data: bytes, name: str) -> list[BatchItem]:
 
 
 def read_plan_file(path: Path) -> Any:
-    """A plan's definition. Its task may be written as for `orbit submit`: the queue by name, versions left out."""
+    """The plan's task may name its queue and leave out its versions, as for `orbit submit`."""
     plain, literal = _parse_twice(_read_bytes(path), _name(path))
     _check_object(plain, _name(path))
     definition = _with_upper_case(literal, "misfire", "overlap")

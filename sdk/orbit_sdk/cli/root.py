@@ -114,7 +114,6 @@ def _check_encoding(arguments: Sequence[str]) -> None:
     # This check runs before the options are parsed, but its error must already respect --json.
     session.json = _with_json_first(arguments)[:1] == ["--json"]
     for position, argument in enumerate(arguments, 1):
-        # Python represents each byte that it cannot decode as a surrogate character.
         is_undecodable = any("\ud800" <= character <= "\udfff" for character in argument)
         if is_undecodable and not os.path.exists(argument.removeprefix("--file=")):
             raise ConfigError(f"argument {position} is not valid {sys.getfilesystemencoding().upper()} text")

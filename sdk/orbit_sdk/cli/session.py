@@ -77,7 +77,6 @@ class Session:
 
     @cached_property
     def credentials(self) -> Credentials:
-        """The credentials of the project or the environment. Unknown queue names are looked up in Orbit."""
         credentials = Credentials.from_env() if self.project is None else self.project.credentials()
         if isinstance(credentials, DiscoveredCredentials):
             # These are a project's own servers, whose addresses can change. Use the first one that is running.
@@ -167,7 +166,7 @@ class Session:
             print(escape_line(f"orbit: warning: {message}"), file=sys.stderr)
 
     def spinner(self, text: str) -> AbstractContextManager[object]:
-        """Return a context that shows a spinner if standard error is a terminal. It never mixes with results."""
+        """The spinner is on standard error, so that it never mixes with results."""
         stderr = Console(stderr=True, highlight=False)
         return stderr.status(Text(escape_line(text))) if stderr.is_terminal and not self.json else nullcontext()
 
@@ -191,7 +190,7 @@ def cell_text(value: object) -> str:
 
 
 def render_table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
-    """Lay out the rows for a terminal of `width` columns, in which a Chinese character takes two."""
+    """A Chinese character takes two of the `width` columns."""
     texts = [[cell_text(cell) for cell in row] for row in rows]
     if not texts:
         return Text("nothing", style="dim")

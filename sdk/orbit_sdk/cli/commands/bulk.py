@@ -87,7 +87,6 @@ def cancel_all(
 
 
 def report_refused(task_ids: Sequence[str]) -> None:
-    """Name the descendants that a cancel has left out, and fail if there are any."""
     for task_id in task_ids:
         session.warn(f"the descendant {task_id} was not canceled: the credential cannot access its queue")
     if task_ids:

@@ -72,7 +72,7 @@ def _new_key() -> str:
 
 
 def _replay_all(queue: str, options: dict[str, Any]) -> tuple[Sequence[BatchItemResult], Any]:
-    """Replay in batches until none is left, or until a batch makes no progress, as with a full queue."""
+    """Stop if a batch makes no progress, as with a full queue."""
     items: list[BatchItemResult] = []
     json_items: list[Any] = []
     hidden = session.json or not session.console.is_terminal

@@ -182,7 +182,7 @@ def step_warnings(expression: str) -> list[str]:
 
 
 def _unexpected_effect(field: _Field, term: str) -> str | None:
-    """Describe what a term such as `*/90` really does, or return None if it does what it seems to."""
+    """Describe a cron step such as `*/90` that looks like an interval but is not one, or else return None."""
     match = _STEPPED.fullmatch(term)
     if match is None:
         return None

@@ -49,7 +49,7 @@ def _shell_word(value: str) -> str:
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of one check. `fix` is empty if it passed."""
+    """`fix` is empty if the check passed."""
 
     what: str
     found: str

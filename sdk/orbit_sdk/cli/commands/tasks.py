@@ -36,7 +36,7 @@ app = Typer(help="Inspect and manage tasks.", no_args_is_help=True)
 TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="Orbit's task ID, not Celery's.")]
 Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
 Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
-LAST_LINES_SECONDS: Final = 1.0  # log lines are sent apart from the outcome, and may arrive after it
+LAST_LINES_SECONDS: Final = 1.0
 NEVER: Final = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a wait without a timeout
 _PAGE_SIZE: Final = 200  # the largest that the API allows
 LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "created")

@@ -1,7 +1,7 @@
 """`orbit worker`: run a worker from the command line.
 
 With `--reload` or an option such as `--processes`, the command starts copies of itself with the same arguments. So
-`worker` first finds out which role its process has.
+`worker` first finds out which role its process has. A *burst* is a run with `--burst`, which ends once nothing is due.
 """
 
 import logging
@@ -114,7 +114,7 @@ def worker(
             else:
                 unfinished = _run_alone(task_worker, health, burst_run)
     if unfinished:
-        raise Exit(ExitCode.REFUSED)  # 1, which is also the code for work that did not succeed
+        raise Exit(ExitCode.REFUSED)
 
 
 def _command_for_copies() -> list[str]:
@@ -137,7 +137,7 @@ def _run_alone(task_worker: Worker, health: Health, burst_run: Burst | None) -> 
 def _run_as_supervisor(
     task_worker: Worker, command: list[str], processes: int, health: Health, burst_run: Burst | None
 ) -> None:
-    """Start the children with `command`, and supervise them. Only the worker's background jobs run in this process."""
+    """Only the worker's background jobs run in this process."""
     log = EventLog(quiet=False, as_json=session.json)
     supervisor = Supervisor(command, processes, log, task_worker, health.record_beat)
     if burst_run is not None:

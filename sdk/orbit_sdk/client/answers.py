@@ -1,4 +1,7 @@
-"""Verifies that a response (an object, an acceptance or a page of a list) matches its request."""
+"""Builds the verifiers, which check that a response matches its request.
+
+`requested` has the values that the returned objects must have, by attribute name.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,11 +24,7 @@ def one[T](kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T
 
 
 def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
-    """Return `requested`, with the task's ID in place of a reference that the response says it has resolved.
-
-    A request can name a task by its *reference*, a second ID that is computed from the idempotency key. The objects in
-    the response have the real ID, so they would not match otherwise.
-    """
+    """Return `requested` with the task's ID in place of its reference, because the returned objects have the ID."""
     resolved = answer.member("resolved", dict[str, str] | None)
     if resolved is None:
         return requested
@@ -52,7 +51,7 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
             raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
-        # The task that a parent or a workflow has submitted before may be in another queue than its repeat asks for.
+        # A workflow repeats its calls in each attempt. It gets the first task, even if it now names another queue.
         required = {} if receipt.deduplicated and repeating_task_of(key) else requested
         if "queue_id" in required:
             _checked(receipt, "receipt", {"queue_id": required["queue_id"]})

@@ -1,4 +1,7 @@
-"""The async client, which runs the methods of the blocking one on an async transport (see `resources`)."""
+"""The async client, which runs the methods of the blocking one on an async transport (see `resources`).
+
+Its private methods are the twins of those that `blocking_base.py` describes.
+"""
 
 import asyncio
 import inspect
@@ -22,8 +25,8 @@ from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import OrbitError
 
 T = TypeVar("T")
-# Jedi, which many editors use for completion, does not understand ParamSpec. The quotes hide this alias from it, and
-# the wrappers below have no annotations, so that it follows the code to the blocking method's parameters instead.
+# Jedi, which many editors use for completion, does not understand ParamSpec. The wrappers below have no annotations, so
+# that it follows the code to the blocking method's parameters instead.
 type Method[**P, T] = Callable[Concatenate[Any, P], T]
 
 

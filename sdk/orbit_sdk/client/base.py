@@ -30,7 +30,7 @@ class BaseClient[TransportT]:
         queues: Mapping[str, str] | None = None,
         transport: TransportT | None = None,
     ) -> None:
-        # A `Secret` is a string whose `repr` is masked, so that reports of local variables do not show the token.
+        # Reports of local variables must not show the token.
         token = token and Secret(token)
         self.credentials = credentials or Credentials(url=url, token=token, queues=queues or {})
         self.timeout = timeout
@@ -121,8 +121,7 @@ class BaseClient[TransportT]:
         if task.debounce is not None:
             raise InvalidRequest("definition.task.debounce", "is not allowed in a plan")
         document = task.as_json(self.credentials, place="definition.task")
-        # A restore token marks a task that may already have run before a backup was restored. The runs of this plan are
-        # all in the future, so they must not get that mark.
+        # The plan's runs are all in the future, so none can have run before a restore.
         document.pop("restore_token", None)
         return {
             "schedule": without_none({"cron": cron, "timezone": timezone, "interval_ms": interval_ms}),

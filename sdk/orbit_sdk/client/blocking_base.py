@@ -1,4 +1,8 @@
-"""The blocking client's I/O. `AsyncOrbitClient` has an async twin of each method here."""
+"""The blocking client's I/O. `AsyncOrbitClient` has an async twin of each method here.
+
+`_drive` runs a script, and `_items` follows the pages of a list. The rest serves the endless feed of events:
+`_items_through_outages` polls it, `_pushed_items` reads it from a WebSocket, and `_from_now` fixes its start.
+"""
 
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -92,7 +96,7 @@ class BlockingBase(BaseClient[Transport]):
 
     def _from_now(self, items_after: Callable[[str], Iterator[T]], *, with_operations: bool = False) -> Iterator[T]:
         page = self._drive(subscriptions.read_now(self._close_detector()))
-        # A cursor does not skip the status changes that nobody has read, but a time does.
+        # Status changes of operations that nobody has read yet would come after the cursor, so a time is used.
         return items_after(subscriptions.time_before(page, 0) if with_operations else page.next_cursor)
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:

@@ -24,11 +24,11 @@ CLOSE_SECONDS = 1.0
 
 
 def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes]:
-    """Yield each frame. `seconds` limits the handshake, and how late the server's heartbeat may be."""
+    """`seconds` limits the handshake, and how late the server's heartbeat may be."""
     from websockets.sync.client import connect  # Few processes need it.
 
     with _translated_errors(credentials, subscription), ExitStack() as stack:
-        # `HiddenFrames` removes the library's stack frames, which hold the token, from any traceback.
+        # The library's stack frames hold the token.
         with HiddenFrames():
             websocket = stack.enter_context(connect(**_options(credentials, subscription, seconds)))
         pid = os.getpid()

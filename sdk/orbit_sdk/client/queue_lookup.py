@@ -51,7 +51,7 @@ def fetch_queue_names(
 
 
 def after_lookup[T](function: Callable[[], T]) -> T:
-    """Call the function after a lookup. If the name is still unknown, raise an error that causes no further lookup."""
+    """Call the function after a lookup. An unknown name then causes no further lookup."""
     try:
         return function()
     except UnknownQueue as unknown:

@@ -64,7 +64,7 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
         try:
             # An unknown name is ignored here. The submit raises the error again, and can name the request's field.
             with suppress(InvalidRequest):
-                client.credentials.queue_id(name)  # This makes the request if the name is not cached.
+                client.credentials.queue_id(name)
             return
         except OrbitError as error:
             # `delay_after` ends the loop by raising `error` if Orbit has definitely refused, or if the time is up.
@@ -87,7 +87,7 @@ def look_up_again(client: OrbitClient, name: str) -> bool:
 
 
 def _visible_queues(client: OrbitClient) -> dict[str, str] | None:
-    """Return the IDs of the queues by name, or None if the credential lacks `queues:read`."""
+    """Return None if the credential lacks `queues:read`."""
     try:
         return {queue.name: queue.queue_id for queue in client.list_queues(page_size=200)}
     except PermissionDenied:

@@ -25,7 +25,7 @@ OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after 
 SHORTEST_PAUSE_SECONDS = 0.02  # between the first polls of a wait that cannot use a long poll
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
 
-# The keys are the values that the API gives as `waiting.reason`.
+# What a task waits for, by the API's `waiting.reason`.
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
     "SEQUENCE": "an earlier task of its sequence",
@@ -50,7 +50,7 @@ _AWAITED = {
 
 
 def jittered(failures: int, *, first: float, longest: float) -> float:
-    """Return the delay after `failures` consecutive failures. Its jitter keeps clients from retrying together."""
+    """The jitter keeps clients from retrying together."""
     # The exponent is capped so that the power cannot overflow.
     ceiling = min(longest, first * 2.0 ** min(failures - 1, 32))
     return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
@@ -123,7 +123,7 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
     slot_waits.warn_if_in_task(timeout)
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None
-    backoff: RetryBackoff | None = None  # None while the server answers
+    backoff: RetryBackoff | None = None
     while True:
         requested_at = time.monotonic()
         if revision is None:

@@ -59,7 +59,6 @@ class RestartRetries:
 
     def delay_after(self, error: OrbitError) -> float:
         if not _suggests_restart(error):
-            # An ApiError is a response, so the server is up.
             if isinstance(error, ApiError):
                 self.record_answer()
             raise error

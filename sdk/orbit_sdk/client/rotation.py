@@ -40,7 +40,7 @@ class TokenRotation:
         return OutgoingRequest(request, token, time.monotonic())
 
     def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
-        """Switch to the token of `fresh` and return the request to send, or None if there is no new token to try."""
+        """Return the request with the token of `fresh`, or None if that is not new."""
         if fresh.path is None:  # They do not come from a file, so they cannot have a new token.
             return None
         # This compares with the refused token and not the current one: another thread may have switched already.

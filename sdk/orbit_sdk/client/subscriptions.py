@@ -55,7 +55,7 @@ class Subscription:
         return f"/v1/events/connect?{urlencode(query)}"
 
     def take(self, frame: str | bytes) -> Pushed | None:
-        """Parse a message and advance the cursor. Return None for a heartbeat or an unknown type."""
+        """Return None for a heartbeat or an unknown type."""
         self._require_open()
         try:
             message = read(_Message, decode(frame, numbers=self.numbers), "message")

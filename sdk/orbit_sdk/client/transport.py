@@ -158,7 +158,7 @@ class HttpTransport:
 
 
 class AsyncHttpTransport:
-    """The async form of `HttpTransport`. Connections belong to the event loop that opened them."""
+    """Its connections belong to the event loop that opened them."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
@@ -211,7 +211,7 @@ class Pools[PoolT]:
 
 
 def proxy_for(url: str) -> str | None:
-    """Return the URL of the proxy for a node's http(s) URL, or None for a direct connection. Raises ConfigError."""
+    """Return None for a direct connection. Raises ConfigError."""
     parts = urlsplit(url)
     proxies = {prefix: value.strip() for prefix, value in getproxies().items()}
     prefix = next((prefix for prefix in _VARIABLES[parts.scheme] if proxies.get(prefix)), None)

@@ -1,9 +1,4 @@
-"""The client's methods for plans, their versions and their firings.
-
-A *plan* is the API's word for a schedule, and a *firing* is one of its occurrences. `AsyncOrbitClient` reuses these
-methods, so each must return the result of `self.call` or `self._items` untouched. `one(kind, member, **values)` reads
-that member of the response as `kind`, and checks that it has those values.
-"""
+"""The client's methods for plans, their versions and their *firings*, the times at which they were due."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

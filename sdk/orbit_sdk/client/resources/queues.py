@@ -171,7 +171,7 @@ class QueueMethods(BlockingBase):
         A call without any setting restores all defaults, which also resumes the key.
         """
         settings = {
-            "weight": 1 if weight is None else weight,  # 1 is the default weight.
+            "weight": 1 if weight is None else weight,
             "max_running": max_running,
             "start_rate": _rate(start_rate),
             "paused": UNSET if paused is None else paused,
@@ -199,7 +199,6 @@ def _queue_action(queue_id: str, suffix: str, document: Mapping[str, Any], metho
 
 
 def _rate(rate: StartRate | None | Unset, place: str = "start_rate") -> dict[str, int] | None | Unset:
-    """Convert a StartRate to JSON. A mapping, None and UNSET are returned unchanged. Raises InvalidRequest."""
     if not isinstance(rate, StartRate | Mapping | Unset | None):
         raise InvalidRequest(place, f"must be a StartRate, such as StartRate(10, per_ms=60_000), not {rate!r}")
     return asdict(rate) if isinstance(rate, StartRate) else rate

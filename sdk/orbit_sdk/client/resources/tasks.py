@@ -56,7 +56,7 @@ class TaskMethods(BlockingBase):
             envelope_levels=limits.BATCH_ENVELOPE_LEVELS,  # A batch nests each payload more deeply.
             item_traceparents=traces,
         )
-        # An item that has waited in an outbox has the time at which it was enqueued. These headers carry those times.
+        # These headers say when the items were written to an outbox.
         request = replace(call.request, headers={**call.request.headers, **batch_headers(items)})
         return self.call(replace(call, request=request))
 
@@ -307,7 +307,6 @@ class TaskMethods(BlockingBase):
         queue_id = self.credentials.queue_id(queue)
         document = {"queue_id": queue_id, "states": states, "handler": handler, "limit": limit, "priority": priority}
         document["tag"] = _one_tag(tag)
-        # The verifier takes the expected queue of each item that the response may contain.
         verify = partial(read_batch, queue_ids=[queue_id] * limit, replay=True)
         return self.call(post("/v1/tasks:replay", without_none(document), verify, key=key))
 

@@ -3,7 +3,8 @@
 Python's own `json` loses digits, accepts what Orbit refuses (`NaN`, duplicate keys, lone surrogates) and turns other
 keys into strings.
 
-Messages about JSON that people saved or typed never quote the text, because a credentials file contains a token.
+`decode` reads what programs send. `parse_document` reads what people saved or typed, in any Unicode encoding, and
+explains their mistakes. It never quotes the text, because a credentials file contains a token.
 """
 
 import enum
@@ -185,7 +186,7 @@ def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
 
 
 def encode_text(value: Any, *, level: int = 1) -> str:
-    """Like `encode`, as a string that is sure to be valid UTF-8. `level` is the value's depth, where 1 is the root."""
+    """`level` is the value's depth, where 1 is the root."""
     text = _ENCODER.encode(value) if is_plain(value, level) else _write(value, level)
     if not text.isascii():
         _check_utf8(text)

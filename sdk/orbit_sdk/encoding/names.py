@@ -1,4 +1,7 @@
-"""Checks the form of names, ids, revisions, integer settings and durations, and derives a task's reference."""
+"""Checks the form of names, ids, revisions, integer settings and durations, and derives a task's reference.
+
+`result_id_field` gives log records the ID that a Django task's caller got from `enqueue()`.
+"""
 
 import hashlib
 import inspect

@@ -1,4 +1,4 @@
-"""Writes UUIDs, times, durations and Decimals as text, and reads them back."""
+"""Writes UUIDs, times, durations and Decimals as text, and reads them back. An *instant* is a time in the API."""
 
 import math
 import re
@@ -26,7 +26,7 @@ def text_form(value: object) -> str:
 
 
 def printed_forms(text: str) -> Iterator[str]:
-    """Yield the other ways in which a program may print the value that `text` stands for, so they can be masked."""
+    """Yield the other ways in which a program may print a sensitive argument that was sent as `text`, to mask them."""
     for parse in PARSERS.values():
         with suppress(ValueError, ArithmeticError):
             value = parse(text)

@@ -29,7 +29,6 @@ def unwrapped(value: Any) -> Any:
 
 
 def payload_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Build the payload of a call. `typed` is absent unless an argument is wrapped."""
     payload: dict[str, Any] = {"args": list(args), "kwargs": dict(kwargs)}
     # The names are sorted, so that `typed` does not depend on the order of a call's keywords.
     for member, places in (("args", range(len(args))), ("kwargs", sorted(kwargs, key=str))):

@@ -1,6 +1,6 @@
 """Builds a task's argument or result from its JSON form and its annotation.
 
-The API's readers get only plain JSON types, because they would convert every time to UTC, for example.
+It leaves only plain JSON types to `typed_json.read`, which would convert every time to UTC, for example.
 """
 
 import dataclasses

@@ -16,7 +16,7 @@ from orbit_sdk.encoding.typed_reading import from_json
 from orbit_sdk.errors import InvalidRequest
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
-# An annotation's prefix in an error's advice, such as `order:` or `->`, and the given value.
+# An annotation's prefix in an error's advice, such as `order:` or `->`, and the value that the annotation is for.
 _Declared = tuple[str, Any]
 
 
@@ -93,7 +93,6 @@ def _is_dataclass(value: object) -> bool:
 
 
 def _is_lazy(value: object) -> bool:
-    # Without Django, this tests against the empty tuple, which matches nothing.
     return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
 
 

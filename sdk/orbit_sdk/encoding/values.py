@@ -20,10 +20,7 @@ def marked(value: Any) -> Any:
 
 
 def unmarked(value: Any) -> Any:
-    """A copy of `value` with plain Decimals.
-
-    Earlier releases sent this form, so repeating one of their calls under its key needs it.
-    """
+    """Undo `marked`. Earlier releases sent this form, so repeating one of their calls under its key needs it."""
     return _with_decimals(value, Decimal, DEPTH_MAX)
 
 
@@ -41,7 +38,7 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
 
 
 def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, object] | None = None) -> dict[str, Any]:
-    """Return the annotations by name. `fallback_names` are used if the function's module lacks them."""
+    """`fallback_names` are used if the function's module lacks them."""
     signature = signature_of(function)
     unresolved = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     unresolved["return"] = signature.return_annotation

@@ -1,6 +1,7 @@
 """Builds requests and reads responses for both clients, without I/O.
 
-An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`.
+An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`. A refusal with
+one of `_REASONS` suggests that the server is older than the SDK.
 """
 
 import math
@@ -125,7 +126,7 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     if 200 <= status < 300 and "data" in envelope and "error" not in envelope:
         return Answer(status=status, request_id=request_id, data=envelope["data"])
     if status >= 400 and "data" not in envelope:
-        with suppress(TypeMismatch):  # A malformed error object leads to the UnverifiableResponse below.
+        with suppress(TypeMismatch):
             refusal = read(Refusal, envelope.get("error"), "error")
             if refusal.message.startswith("no such path") and (mistake := explain_path(response.server_url)):
                 refusal = replace(refusal, message=f"{refusal.message}: {mistake}")
@@ -190,7 +191,7 @@ def post[T](
     envelope_levels: int = 0,
     item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
-    """Build a request with a JSON body and the idempotency key `key`. Raises InvalidRequest."""
+    """`key` is the idempotency key. Raises InvalidRequest."""
     try:
         body = encode(document, envelope_levels=envelope_levels)
     except InvalidJson as error:

@@ -1,4 +1,4 @@
-"""The undocumented names of asgiref."""
+"""The undocumented names of asgiref, which choose the thread of `sync_to_async` and the loop of `async_to_sync`."""
 
 import os
 from asyncio import AbstractEventLoop

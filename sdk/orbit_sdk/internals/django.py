@@ -39,7 +39,7 @@ def check_django() -> None:
 
 
 def open_blocks(connection: Any) -> list[Any]:
-    """The connection's atomic blocks, outermost first."""
+    """The outermost comes first."""
     return list(connection.atomic_blocks)
 
 

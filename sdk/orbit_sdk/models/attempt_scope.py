@@ -1,7 +1,7 @@
 """Keeps the values that apply to all the code that an attempt runs, including what it hands to thread pools.
 
-After a restore from a backup, a task may repeat its submissions. They then carry its fencing token as their restore
-token.
+*Atomic work* is an atomic task or step. A *recovery* follows the restore of a backup. A task may then repeat its
+submissions, so they carry its fencing token as their restore token.
 """
 
 import concurrent.futures
@@ -41,7 +41,7 @@ def current() -> Scope:
 def begin(fencing_token: str, origin: str | None) -> None:
     """Reset the scope, because a new attempt's context may be a copy of another attempt's.
 
-    `origin` has the form `<digest>:<time of acceptance in seconds>`.
+    `origin` identifies the task across restores, as `<digest>:<time of acceptance in seconds>`.
     """
     _scope.set(_EMPTY)
     follows_recovery = len(fencing_token) == _RAISED_TOKEN_DIGITS

@@ -119,7 +119,7 @@ def read_batch(
     for position, (item, queue_id) in enumerate(zip(items, queue_ids, strict=False)):
         if item.index != position:
             raise UnverifiableResponse(f"item {position} has the index {item.index}")
-        # The task that a parent or a workflow has submitted before may be in another queue than its repeat asks for.
+        # A workflow repeats its calls in each attempt. It gets the first task, even if it now names another queue.
         may_have_moved = bool(keys) and repeating_task_of(keys[position]) is not None
         if item.receipt is not None and item.receipt.queue_id != queue_id and not may_have_moved:
             raise UnverifiableResponse(f"the receipt of item {position} is for a different queue")

@@ -15,7 +15,8 @@ _MILLISECOND = timedelta(milliseconds=1)
 _WAIT_MAX = limits.DEBOUNCE_WAIT_MS_MAX * _MILLISECOND
 _HORIZON = limits.HORIZON_MS_MAX * _MILLISECOND
 
-# With the last member alone, strict Pyright would report each parameter of a lambda as unknown.
+# The last member of this union covers the others. With it alone, strict Pyright would report each parameter of a lambda
+# as unknown.
 KeyFunction = (
     Callable[Concatenate[Any, ...], str]
     | Callable[Concatenate[Any, Any, ...], str]

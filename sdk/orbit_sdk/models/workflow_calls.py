@@ -1,11 +1,11 @@
 """Derives the idempotency keys of the calls that a workflow makes with `enqueue()` or `delay()`.
 
 A workflow runs from its first line in every attempt, so it repeats such calls. Each gets the same key every time, and
-so returns its first result.
+so returns its first result. A call is identified by its number in a *series* of like calls.
 
-- In the workflow's own code, a call is identified by its task's name and its occurrence. Its arguments may vary.
-- In a step or a concurrent branch, the arguments count too. A step that runs again may find other work left to do, and
-  the order of branches depends on timing.
+- In the workflow's own code, a series has the calls of one task. Their arguments may vary.
+- In a step or a *branch* (a thread or asyncio task that the workflow starts), the arguments must be equal too. A step
+  that runs again may find other work left to do, and the order of branches depends on timing.
 - Calls that handle an exception or a cancel are counted apart, because only some attempts make them.
 """
 
@@ -40,7 +40,8 @@ class _Calls:
 
     def __init__(self, workflow: Workflow) -> None:
         self._workflow = workflow
-        # Only workers learn the origin, so nobody can use a key or a result's ID to test guesses of secret arguments.
+        # The origin is an ID of the task that only workers learn. With it as a salt, nobody can use a key to test
+        # guesses of secret arguments.
         self._salt, _, _seconds = (workflow.origin or "").partition(":")
         self._outer_exception = sys.exception()  # A test may run the workflow while it handles one.
         self._counts: Counter[str] = Counter()
@@ -54,7 +55,7 @@ class _Calls:
 
     def next_key(self, series: str) -> str:
         task_id = self._workflow.first_task_id
-        first_key = workflow_key(task_id, series)  # It is shorter than the arguments in `series`.
+        first_key = workflow_key(task_id, series)  # The count is kept under this digest, because `series` can be long.
         with self._lock:
             self._counts[first_key] += 1
             occurrence = self._counts[first_key]

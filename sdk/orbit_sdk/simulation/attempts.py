@@ -29,7 +29,7 @@ _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
 class _Deadline(dict[str, Any]):
-    """The result of a step that records a deadline, with the kind of wait that a server stores beside it."""
+    """A step's result that is the end of a wait. `wait` is the kind of wait, which a server stores beside it."""
 
     def __init__(self, value: Mapping[str, Any], wait: str) -> None:
         super().__init__(value)
@@ -137,7 +137,7 @@ def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
     while first.replayed_from is not None:
         first = store.tasks[first.replayed_from]
     offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-    # A task and its replays share an origin, so that they find the same completion records.
+    # The origin names the task's completion records. Its replays share it, so that they find the same ones.
     origin = f"{first.task_id}:0"
     offer["first_task_id"] = task.first_task_id
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

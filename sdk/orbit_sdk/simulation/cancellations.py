@@ -1,7 +1,10 @@
 """Cancels tasks: by a filter, with their descendants, or at a relay's request.
 
-A debounced or unique task stays while one of its calls is still wanted. A call is known by the ID of the task that it
-created, or by its reference if it has joined a unique task.
+A cancel *withdraws* calls from a shared task, which is *spared* while one remains. A call is known by the ID of the
+task that it created, or by its reference if it has joined a holder.
+
+A *tree* cancel also covers the children that arrive later. It spares an *undo* child, which reverses its parent's work.
+A cancel has *reached* a descendant that is unfinished or canceled.
 """
 
 from collections import Counter
@@ -22,7 +25,7 @@ _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """Answer a bulk cancel. `matching` has the oldest task first."""
+    """`matching` has the oldest task first."""
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
@@ -61,7 +64,7 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
 def _shared_tasks(
     store: Store, filters: Mapping[str, Any], calls: Calls, *, matching: Sequence[TaskRow]
 ) -> list[TaskRow]:
-    """Withdraw the calls whose work is done by a task with other tags or another parent. Return the unwanted tasks."""
+    """Withdraw the selected calls from shared tasks that do not match themselves. Return those with no call left."""
     if bool(calls.tags) == bool(calls.parent_id):
         return []
     other_filters = {name: value for name, value in filters.items() if name != "tag"}
@@ -83,8 +86,9 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    # Unlike a server, this defers no cancel, because no task starts while a relay has cancels to deliver. The answer
-    # leaves out a task that does not exist, and a flow without a `scope`. The relay sends those alone.
+    # A server defers a cancel that would let another task start too early. In memory, no task starts during a delivery.
+    # A `scope` other than TASK asks for a tree cancel. The answer leaves out a task that does not exist, and a flow
+    # without a `scope`. The relay sends those alone.
     store.run_maintenance()
     items = []
     for request in requests:
@@ -165,7 +169,7 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
         latest = store.with_replays(root.task_id)[-1]
         was_requested = latest.cancel_requested
         store.cancel(root.task_id, request["revision"])
-        if not was_requested:  # This request has the mark of a tree from the start.
+        if not was_requested:  # This keeps `stop` from recording the new request a second time.
             store.canceled_trees.add(latest.task_id)
     elif is_spared(store, root, calls):
         return root
@@ -182,7 +186,6 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
 
 
 def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
-    """Cancel an unfinished task. With `is_tree`, the cancel extends to the children that the task has yet to submit."""
     if is_tree and task.task_id not in store.canceled_trees:
         store.canceled_trees.add(task.task_id)
         task.cancel_requested = False  # An earlier request is recorded again, as it now covers more.
@@ -190,7 +193,7 @@ def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
 
 
 def is_spared(store: Store, task: TaskRow, calls: Calls) -> bool:
-    """Withdraw the calls that a cancel means, and return whether the task must continue."""
+    """Withdraw the calls, and return whether the task must continue. A cancel by tag or parent spares an undo child."""
     is_selected_undo = bool(task.document.get("undo")) and any(calls) and not calls.references
     return task.state is not TaskState.CANCELED and (withdraw(store, task, calls) or is_selected_undo)
 
@@ -208,8 +211,7 @@ def _was_reached(store: Store, root: TaskRow) -> bool:
 def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequence[str] = ()) -> int:
     """Cancel the unfinished descendants, and return their number.
 
-    With `is_tree`, descendants include the replays of children, and the children that `root` has inherited. A child
-    that undoes its parent's work is left out, and so is a debounced task that another call wants.
+    With `is_tree`, descendants include the replays of children, and the children that `root` has inherited.
     """
     children_of = partial(_children_and_replays, store) if is_tree else store.children
     left = children_of(root) + (_inherited(store, root) if is_tree else [])
@@ -270,7 +272,7 @@ def calls_of(store: Store, task: TaskRow) -> dict[str, Collection[str]]:
 
 
 def withdraw(store: Store, task: TaskRow, calls: Calls, *, own_call: bool = False) -> bool:
-    """Withdraw calls, and return whether others still want the work of the task."""
+    """Withdraw calls, and with `own_call` the one that created `task`. Return whether others still want its work."""
     shared = shared_task(store, task)
     joined = store.joined_calls.get(task.task_id, {})
     means_task = not any(calls) or not joined.keys() >= set(calls.references)

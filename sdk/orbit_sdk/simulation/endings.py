@@ -1,4 +1,4 @@
-"""Lists the endings that workers follow up."""
+"""Lists the endings that workers follow up. A handler's failures are recorded only once a worker *watches* it."""
 
 from typing import Any
 

@@ -16,7 +16,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 @dataclass(frozen=True)
 class KeySettings:
-    """The overrides of one key. A limit of None means the queue's default."""
+    """A limit of None means the queue's default."""
 
     weight: int = 1
     max_running: int | None = None

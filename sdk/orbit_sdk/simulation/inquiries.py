@@ -1,4 +1,8 @@
-"""Calls the reconcile functions of UNKNOWN tasks and their open steps, and decides as a server does."""
+"""Calls the reconcile functions of UNKNOWN tasks and their open steps, and decides as a server does.
+
+A function answers DONE, NOT_DONE or FAILED, or is undecided. Its `after_ms` is how long the work may take to show, for
+example in a payment provider's records. For an ATOMIC task, the completion record is looked up instead.
+"""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -50,7 +54,6 @@ class LocalInquiries:
         return any(task.state is not TaskState.UNKNOWN for task in unknown)
 
     def _ask(self, task: TaskRow, handler: Handler) -> None:
-        # The work may take `after_ms` to show, so an earlier NOT_DONE proves nothing.
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
             kind, after_ms, call = "STEP", declared["after_ms"], declared["call"]
@@ -78,7 +81,7 @@ class LocalInquiries:
                 return
             if answer.finding is not Finding.NOT_DONE:
                 self._apply_answer(task, answer)
-            elif kind == "ATOMIC":  # A missing completion record is proof at once, so `after_ms` does not apply.
+            elif kind == "ATOMIC":  # A missing completion record is proof at once.
                 self._retry_by_policy(task)
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)

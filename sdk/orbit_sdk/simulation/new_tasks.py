@@ -26,7 +26,7 @@ def new_task(
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
-    """Return the row for a submission. `replaced` is the waiting task of the same debounce group."""
+    """`replaced` is the waiting task of the same debounce group, and `in_outbox` the time that the call spent there."""
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
     # A task that replaces one that was already due keeps the group's place in the queue.

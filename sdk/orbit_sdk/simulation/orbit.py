@@ -177,7 +177,7 @@ class SimulatedOrbit(PollingClient):
         )
         report = attempt.run()
         with self.store.lock:
-            task.steps |= attempt.steps  # signals may have come meanwhile
+            task.steps |= attempt.steps  # Signals are stored as steps, and some may have come meanwhile.
             task.open_step, task.step_reconcile = attempt.open_step, attempt.step_reconcile
             task.has_reconcile = handler.reconciler is not None and not handler.reconciler.atomic
             if attempt.progress:
@@ -258,7 +258,7 @@ class _MemoryTransport:
         return task_id
 
     def _serve_tasks(self, route: str, task_id: str, request: Request) -> Json | None:
-        """Return the response's data, or None for an unsupported route, as all `_serve_` methods do."""
+        """Return None for an unsupported route, as all `_serve_` methods do."""
         store, query, key = self._store, dict(request.query), request.headers.get("Idempotency-Key", "")
         document = decode(request.body or b"{}", numbers=Numbers.LITERAL)
         match route:
@@ -326,7 +326,8 @@ class _MemoryTransport:
                 return cancel_for_relay(store, document["tasks"])
             case "GET /v1/recovery":  # An in-memory Orbit is never restored from a backup.
                 return {"restore_token": None}
-            case "POST /v1/outbox:release":  # It also deletes no tasks, so it releases no outbox entries.
+            # A relay asks which sent entries it may delete, because their tasks are gone.
+            case "POST /v1/outbox:release":
                 return {"days": None, "keys": []}
             case "GET /v1/events":
                 return _page_of_events(store.events, query)
@@ -404,7 +405,7 @@ class _MemoryTransport:
     def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
         # If a limit refuses an item of a sequence, its later items are refused too, or they would overtake it.
         times = enqueue_times(headers)
-        from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")  # indexes of items
+        from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")
         results: list[Json] = []
         stopped = False
         refusals: dict[str, Json] = {}
@@ -430,10 +431,7 @@ class _MemoryTransport:
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
-        """Return the matching tasks as the API shows them.
-
-        The newest task comes first, except with the filter `in_sequence`. Empty `states` match any state.
-        """
+        """The newest task comes first, except with the filter `in_sequence`. Empty `states` match any state."""
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
             check_name(query.get(name, "-"), name)

@@ -33,7 +33,7 @@ def halts(task: TaskRow) -> bool:
 
 
 def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
-    """Give each new head its own start time back."""
+    """Give each new head its own start time back. Behind the head, that time is kept in `due_at_turn`."""
     for head in heads(tasks).values():
         if head.due_at_turn is not None:
             head.available_at, head.due_at_turn = max(now, head.due_at_turn), None
@@ -71,8 +71,8 @@ def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
 def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
     """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
 
-    `may_borrow` is for the replay of a task that halts its sequence, and ignores the tasks that wait behind it. If one
-    of those made the replay a duplicate, neither would ever run.
+    The replay of a task that halts its sequence may *borrow* the key from the tasks that wait behind it. If one of
+    those made the replay a duplicate, neither would ever run. A borrower is the holder only if there is no other.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
@@ -92,7 +92,7 @@ def replaced_by(tasks: Collection[TaskRow], submission: dict[str, Any]) -> TaskR
 
 
 def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
-    """Whether another task with the same key has started, and must end before this one starts."""
+    """Whether another task with the same unique or debounce key has started, and must end before this one starts."""
     others = _with_unique_key(tasks, task.document)
     if not task.attempts:
         others += _with_debounce_key(tasks, task.document)

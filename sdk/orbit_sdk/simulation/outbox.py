@@ -1,4 +1,7 @@
-"""Applies the rows of `POST /v1/outbox:deliver`."""
+"""Applies the entries and commands that a relay delivers, and lists the shared tasks that a cancel by tag must reach.
+
+A row's `Position` is its order in its outbox. A schedule change that arrives after a later one is ignored.
+"""
 
 from collections.abc import Callable
 from dataclasses import fields

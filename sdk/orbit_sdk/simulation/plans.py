@@ -64,7 +64,7 @@ class StoredPlans:
         self._plans: dict[str, _StoredPlan] = {}
 
     def set(self, name: str, times: dict[str, Any], task: dict[str, Any]) -> None:
-        # If the times are unchanged, a running interval does not start again.
+        # A running interval does not start again.
         when = times.get("cron") or timedelta(milliseconds=times["interval_ms"])
         plan = _StoredPlan(when, times.get("timezone", "UTC"), task)
         before = self._plans.get(name)

@@ -40,7 +40,6 @@ def check_key_limits(document: Mapping[str, Any], *, prefix: str = "") -> None:
 
 
 def list_keys(store: Store, queue: QueueRow, *, also: str | None = None) -> list[dict[str, Any]]:
-    """The keys that have overrides, a hold, or ready or running tasks, in key order. `also` is listed in any case."""
     store.run_maintenance()
     now, running = store.now(), running_by_key(store, queue)
     waits_ms: dict[str | None, list[int]] = defaultdict(list)

@@ -1,4 +1,7 @@
-"""Decides which steps and children a replay inherits."""
+"""Decides which steps and children a replay inherits from its *originals*, the tasks that it repeats.
+
+A *gather* submits child tasks and waits for them. Its *parts* are steps that list the children submitted so far.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,7 +23,7 @@ def inherited_steps(tasks: Mapping[str, TaskRow], records: Records, source: Task
     task_ids_by_key = {
         key: receipt["task_id"] for (operation, key), (_, receipt) in records.items() if operation == "task.submit"
     }
-    # A `ctx.gather` may have submitted children without recording them as steps. Those steps are added.
+    # A gather may have submitted children without recording them. Parts keep the replay from submitting them again.
     steps = source.steps | gathers.unrecorded_parts(source.task_id, task_ids_by_key, source.steps, source.steps.get)
     if source.state is not TaskState.CANCELED or source.document["handler"] == FLOW_HANDLER:
         return steps

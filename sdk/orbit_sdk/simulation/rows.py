@@ -14,7 +14,6 @@ from orbit_sdk.states import TaskState
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
-    # Fields that a task's row lacks are taken from its submission.
     submitted = getattr(row, "document", {})
     names = [model_field.name for model_field in fields(model)]  # type: ignore[arg-type]
     members = {name: getattr(row, name, submitted.get(name)) for name in names}
@@ -47,7 +46,6 @@ class QueueRow:
     held_until: datetime | None = None
 
     def hold(self, scope: str, key: str | None, until: datetime) -> None:
-        # A longer hold is not shortened.
         if scope == "queue":
             self.held_until = max(until, self.held_until or until)
         elif key is not None:
@@ -67,7 +65,7 @@ class QueueRow:
 class TaskRow:
     task_id: str
     queue_id: str
-    document: dict[str, Any]  # as it was submitted
+    document: dict[str, Any]
     retry: dict[str, Any]
     priority: int
     created_at: datetime
@@ -95,7 +93,8 @@ class TaskRow:
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()
     erased_at: datetime | None = None
-    reconciled_at: datetime | None = None  # if a reconciliation ended it
+    # For `RECONCILED_HOLD` after a settlement, `on_settled` may still need the payload.
+    reconciled_at: datetime | None = None
     steps: dict[str, Any] = field(default_factory=dict)
     open_step: str | None = None
     step_reconcile: str | None = None  # JSON that names the open step's reconcile function and its arguments
@@ -151,7 +150,7 @@ def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
 
 
 def _erase(task: TaskRow, now: datetime) -> None:
-    """Remove the payload, the steps' results, and the messages of progress and errors, which may quote the payload."""
+    """The messages of progress and errors may quote the payload."""
     task.document, task.erased_at = {**task.document, "payload": None}, now
     task.steps, task.step_reconcile = dict.fromkeys(task.steps), None
     task.progress = task.progress and {"percent": task.progress["percent"]}

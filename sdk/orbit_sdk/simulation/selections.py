@@ -40,7 +40,7 @@ class UnknownTasks:
         }
 
     def reconcile(self, document: Json) -> Json:
-        # Unlike a server, this has time for all tasks, so none is `remaining`.
+        # A server returns the tasks that it had no time for in `remaining`.
         if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)

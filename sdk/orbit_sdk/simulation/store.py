@@ -1,6 +1,9 @@
 """Stores the queues, tasks, idempotency records and events, and changes their states.
 
-There is no background thread: `run_maintenance` applies the time-based changes when a request needs them.
+A task enters through `accept`, runs between `start` and `finish`, and changes its state with `move`. There is no
+background thread: `run_maintenance` applies the time-based changes when a request needs them.
+
+`watched_handlers` have an `on_failure` task. `_call_digests` lets a conflict name the options that differ.
 """
 
 import secrets
@@ -102,7 +105,6 @@ class Store:
         return sum(skipped, max(datetime.now(UTC) - real_time, timedelta(0)))
 
     def add_queue(self, name: str, **settings: Any) -> QueueRow:
-        # A deleted queue is created again with its old id.
         for queue in self.queues.values():
             if queue.name == name and queue.deleted_at is not None:
                 again = QueueRow(queue.queue_id, name, queue.created_at, self.now(), queue.revision + 1, **settings)
@@ -193,7 +195,7 @@ class Store:
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = is_tombstone or (enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at))
         is_canceled |= document.get("parent_task_id") in self.canceled_trees and not document.get("undo")
-        if holder is not None and not is_canceled:  # The call adds no task, and gets the holder's original receipt.
+        if holder is not None and not is_canceled:  # The call joins the holder, and gets its original receipt.
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
             self.joined_calls.setdefault(holder.task_id, {})[reference_of(key)] = submission["tags"]
             self.records[operation, key] = digest_of(submission), receipt
@@ -214,7 +216,7 @@ class Store:
         elif replaced is None:
             self.positions[task.task_id] = position
         elif position is not None and position.precedes(self.positions[replaced.task_id]):
-            self._supersede(task, replaced)  # The call is late.
+            self._supersede(task, replaced)  # A later call of its outbox has arrived first, and wins.
         else:
             self.positions[task.task_id] = position or self.positions[replaced.task_id]
             self._supersede(replaced, task)
@@ -233,7 +235,7 @@ class Store:
         if ordering.follows_stopping_task(self.tasks.values(), task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None:
-            task.place = place or len(self.tasks) + 1  # A new task goes last.
+            task.place = place or len(self.tasks) + 1
             if not place and task.sequence_key in heads(self.tasks):
                 task.state = TaskState.SCHEDULED
                 task.due_at_turn = task.available_at
@@ -413,7 +415,7 @@ class Store:
             self.move(task, TaskState.FAILED)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
-        # A signal is recorded as one of the task's steps.
+        # A signal is recorded as a step. A replay that starts over discards it, and its key may then send it again.
         task = self.with_replays(task_id)[-1]
         step = f"signal:{name}"
         digest = canonical([task_id, name, payload])
@@ -544,7 +546,7 @@ class Store:
 
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
         source = self.task(task_id)
-        record = self.records.get(("task.replay", key))  # It exists if this request is a repeat.
+        record = self.records.get(("task.replay", key))
         if record is None:
             _check_replayable(source)
         else:

@@ -37,7 +37,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """Check a request, and return it with its defaults filled in. `document` may have numbers as `Literal` text."""
+    """`document` may have numbers as `Literal` text."""
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
         request = decode(encode(declared).decode(), TaskRequest)
@@ -47,7 +47,8 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     for fault in faults:
         code = "PAYLOAD_TOO_LARGE" if fault.is_too_large else "INVALID_ARGUMENT"
         raise Refused(code, f"{fault.field}: {fault.reason}", **fault.detail())
-    # A child inherits its parent's priority, and under STRICT a missing one stands for a default that may change.
+    # Under AGED, a missing priority equals 0 when a key is repeated. It stays None for a child, which inherits one, and
+    # under STRICT, whose default may change.
     is_fixed = policy is Policy.AGED and request.parent_task_id is None
     retry = (request.retry or Retry("NEVER")).with_defaults()
     return {
@@ -92,7 +93,7 @@ def call_digest_of(submission: dict[str, Any]) -> str | None:
 def integers(
     document: Mapping[str, Any], ranges: dict[str, tuple[int, int]], *, inside: str = ""
 ) -> dict[str, int | None]:
-    """Check the members named in `ranges`. `inside` is the path of `document`."""
+    """`inside` is the path of `document`, for errors."""
     checked_values: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
         low, high = ranges[name]

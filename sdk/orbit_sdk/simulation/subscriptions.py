@@ -27,7 +27,7 @@ class PollingClient(OrbitClient):
 
 
 class AsyncPollingClient(AsyncOrbitClient):
-    """The async form of `PollingClient`. This polls through the blocking client `orbit`, which does no I/O."""
+    """It polls through the blocking client `orbit`, which does no I/O."""
 
     orbit: OrbitClient
 

@@ -21,7 +21,7 @@ from orbit_sdk.worker.handling.handlers import Handlers
 
 
 def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: ScheduleClock, *, limit: int | None) -> int:
-    """Relay, run tasks and enqueue follow-up tasks in turn, until none are ready. Return the number of attempts."""
+    """Return the number of attempts."""
     handlers = Handlers()
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
@@ -68,10 +68,7 @@ def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FollowUps:
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
-    """Return a relay for each alias.
-
-    The caller will run the relays, so this clears the note that the outbox has unsent entries.
-    """
+    """Return a relay for each alias in TASKS, and clear the note of unsent entries, which the caller will send."""
     in_memory.with_outbox_entries.discard(orbit)
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]  # None is the main alias.
 

@@ -85,7 +85,7 @@ def run_handler(
     results recorded by earlier attempts.
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
-    # Without `task_id`, each run gets a random origin, so that atomic work does not find an earlier run's record.
+    # Completion records are found by `origin`. Without `task_id` it is random, so that no run finds an earlier one's.
     offer = {
         "task_id": task_id or "1" * 32,  # unless another one is named, all runs are attempts of one task
         "origin": f"{task_id or secrets.token_hex(16)}:0",

@@ -8,9 +8,10 @@
     testing    test helpers, on the in-memory server in `simulation`
     contrib    the integrations with Django, Celery and Sentry
 
-Throughout the SDK, a *node* is a server, a *plan* is a schedule, and a larger priority value is more urgent. A
-namespace's *policy* is STRICT, under which a higher priority always goes first, or AGED, under which it only gives a
-task a head start.
+Throughout the SDK, a *node* is a server, a *plan* is a schedule, a *handler* is a task's function, and a larger
+priority value is more urgent. A *namespace* has a tenant's queues. Its *policy* is STRICT, under which a higher
+priority always goes first, or AGED, under which it only gives a task a head start. A *replay* submits an unsuccessful
+task again, as a new task.
 """
 
 from orbit_sdk.contract.version import VERSION as __version__

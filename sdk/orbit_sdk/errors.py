@@ -1,35 +1,5 @@
 """The SDK's exceptions. The subclasses of `ApiError` correspond to the server's error codes.
 
-    OrbitError
-    ├── ConfigError                    invalid configuration; nothing was sent
-    ├── InvalidRequest                 rejected by the SDK before anything was sent
-    ├── WaitTimeout                    the wait timed out; the task continues
-    ├── OutcomeUnknown                 retry with the same key and content
-    │   ├── ConnectionLost             no response was received
-    │   └── UnverifiableResponse       the response does not match the request
-    ├── BatchItemError                 the error of one batch item (in results; `ctx.gather` raises it)
-    └── ApiError                       Orbit rejected the request; one class for each code
-        ├── InvalidArgument            INVALID_ARGUMENT
-        ├── PayloadTooLarge            PAYLOAD_TOO_LARGE
-        ├── UnsupportedMediaType       UNSUPPORTED_MEDIA_TYPE
-        ├── Unauthenticated            UNAUTHENTICATED
-        ├── PermissionDenied           PERMISSION_DENIED
-        ├── NotFound                   NOT_FOUND
-        ├── MethodNotAllowed           METHOD_NOT_ALLOWED
-        ├── Conflict
-        │   ├── IdempotencyConflict    IDEMPOTENCY_CONFLICT
-        │   ├── RevisionConflict       REVISION_CONFLICT
-        │   ├── FailedPrecondition     FAILED_PRECONDITION
-        │   └── AlreadyExists          ALREADY_EXISTS
-        ├── Exhausted                  (each with `retry_after`)
-        │   ├── QueueFull              QUEUE_FULL
-        │   ├── ApplicationFull        APPLICATION_FULL
-        │   ├── QuotaExceeded          QUOTA_EXCEEDED
-        │   └── RateLimited            RATE_LIMITED
-        ├── UpstreamFailed             UPSTREAM_FAILED
-        ├── Unavailable                UNAVAILABLE
-        └── Internal                   INTERNAL
-
 If `outcome_unknown` is true, the request may have taken effect. Retry it with the same idempotency key and content,
 never with a new key.
 """

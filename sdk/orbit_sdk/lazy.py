@@ -1,11 +1,14 @@
-"""Lets the layers below the Django integration use its parts, which are imported on first use."""
+"""Lets the rest of the SDK use the Django integration without importing Django.
+
+The *parts* are the writer of the outbox, the namespace's policy, the project's tenants and its completion records.
+"""
 
 from functools import cache
 from pkgutil import resolve_name
 from typing import Any, Literal
 
 ProjectPart = Literal["outbox", "policy", "tenants", "records"]
-# The dotted paths of what the Django integration implements for the layers below it. Its app fills this in.
+# Django's `OrbitConfig` fills in the dotted paths.
 PROJECT_PARTS: dict[ProjectPart, str] = {}
 _resolve = cache(resolve_name)
 

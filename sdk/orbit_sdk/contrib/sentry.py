@@ -29,7 +29,7 @@ def report_to_sentry(context: Context) -> Iterator[None]:
 
 
 def _is_failure(error: BaseException, context: Context) -> bool:
-    """Return whether Sentry should get the exception. A retry, a wait and a test's simulated crash are no failures."""
+    """A retry, a wait and a test's simulated crash are no failures."""
     if isinstance(error, Cancelled | CancelledError):
         # A cancellation is a failure only if nobody asked the attempt to stop (None), or if it timed out.
         return context.cancel_reason in (None, "ATTEMPT_TIMEOUT")

@@ -1,6 +1,7 @@
 """Lets ordered reads skip the dead rows that an old snapshot keeps on PostgreSQL (docs/internals/decisions/indexes.md).
 
-A bookmark stores the *place* of a range's first live row, in any form that its reader chooses.
+Such rows pile up at the start of the index ranges that Orbit polls. A *bookmark* stores the *place* of a range's first
+live row, in any form that its reader chooses.
 """
 
 import time
@@ -40,7 +41,7 @@ class Bookmarks:
         self.has_old_snapshot = False
         self._query = query
         self._bookmarks: dict[Hashable, _Bookmark[Any]] = {}
-        self._next_ids: deque[int] = deque(maxlen=_CHECKS_UNTIL_OLD + 1)  # the next transaction ID at each recent check
+        self._next_ids: deque[int] = deque(maxlen=_CHECKS_UNTIL_OLD + 1)
         self._check_at = 0.0
 
     def place(self, name: Hashable, find: Callable[[Place | None], Place]) -> Place | None:

@@ -25,7 +25,7 @@ def is_call(payload_members: Collection[str]) -> bool:
 
 
 def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
-    """Return the digest. `submission` must have its defaults, and `payload` the canonical text of each member."""
+    """`submission` must have its defaults, and `payload` the canonical text of each member."""
     call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
     options = {name: submission.get(name) for name in OPTIONS}
     # Django's own priority is compared, because it can be converted to different priorities of Orbit.
@@ -33,7 +33,7 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     # Releases can derive different keys for `unique=True`, so only the fact that the key is derived counts.
     if is_derived(options["unique_key"]):
         options["unique_key"] = True
-    # This last, optional hash fills the column's 128 characters, so it includes `sequence_on_failure`.
+    # The column has no room for another hash, so this last, optional one includes `sequence_on_failure`.
     sequence_key = options.pop("sequence_key")
     if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]

@@ -38,7 +38,7 @@ def celery_call(payload: str) -> CeleryCall | None:
     match document:
         case {"celery": {"reference": str(), "headers": dict(headers)} as envelope}:
             is_hidden = envelope["hidden"] if "hidden" in envelope else _may_hide(document, headers)
-        # The message was too large for Orbit or not valid there. The payload has only its ID and descriptions.
+        # The message exceeded Orbit's limits, so the payload has only its ID and descriptions.
         case {"celery": {"reference": str(), "id": _} as headers}:
             is_hidden = False
         case _:

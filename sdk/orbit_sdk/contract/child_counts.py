@@ -13,7 +13,8 @@ def with_continued_originals(select: Select, task_id: str, *, table_prefix: str 
 
     Unless it starts over, a replay does not submit its original's children again.
     """
-    # A replay of 1.10.0 lacks `first_task_id`. It continues its original if it has inherited a step, with attempt 0.
+    # Release 1.10.0 stored no `first_task_id`. Its replay continues the original if it has a copied step, which has
+    # attempt 0.
     copied = f"SELECT 1 FROM {table_prefix}orbit_step s WHERE s.task_id = %s AND s.attempt = 0 AND s.state = 'DONE'"
     original = f"SELECT replayed_from FROM {table_prefix}orbit_task WHERE task_id = %s AND replayed_from IS NOT NULL"
     task_ids = [task_id]
@@ -28,7 +29,8 @@ def with_continued_originals(select: Select, task_id: str, *, table_prefix: str 
 def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> dict[str, int]:
     """Count the direct children, each in the state of its latest replay.
 
-    A replay is linked in `orbit_child` only if the parent was unfinished, so each is found through its original.
+    A child's replay is in `orbit_child` only if the parent was still unfinished. So those links are ignored, and every
+    replay is found through its original.
     """
     columns = "t.state, t.replayed_as, COUNT(*)"
     tasks = f"{table_prefix}orbit_task t"

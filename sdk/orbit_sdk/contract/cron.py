@@ -94,7 +94,7 @@ def standard_form(expression: str) -> str:
 
 
 def _named_field(field: str, names: Sequence[str], lowest: int) -> str:
-    """Rewrites the month or weekday field. `lowest` is the number of the first name."""
+    """`lowest` is the number of the first name."""
     for name in names:
         field = field.replace(name, name[:3])
     return ",".join(_unwrapped(term, names, lowest) for term in field.split(","))

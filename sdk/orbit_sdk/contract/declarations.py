@@ -155,7 +155,7 @@ def child_path(path: str, key: str) -> str:
 
 
 def quote_key(key: str) -> str:
-    """A key as it may appear in a message: escaped and short, whatever was sent."""
+    """Escape and shorten a key for an error message."""
     return json.dumps(key if len(key) <= _KEY_SHOWN_MAX else key[:_KEY_SHOWN_MAX] + "…")
 
 

@@ -1,4 +1,4 @@
-"""Reads the errors of database drivers without importing them, and reports one in a line on the command line."""
+"""Reads the errors of database drivers without importing them, and shortens them for the command line."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -35,7 +35,7 @@ class Connection(Protocol):
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """What identifies a database. Each list has alternatives: two lists match if they have one member in common."""
+    """Each list has alternatives: two lists match if they have one member in common."""
 
     places: list[str]
     servers: list[str]
@@ -75,17 +75,14 @@ class Fingerprint:
 
 
 def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
-    """Return the database's fingerprint. `table` is the one that stores it."""
+    """`table` is the one that stores the fingerprint."""
     read = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}.get(connection.vendor, _from_settings)
     digests = [hmac.new(key, b"orbit database fingerprint", "sha256").hexdigest()[:32] for key in secret_keys]
     return replace(read(connection, table), keys=digests)
 
 
 def _postgresql(connection: Connection, table: str) -> Fingerprint:
-    """Read a PostgreSQL fingerprint, in which the place is the table's object ID.
-
-    Standbys and pg_upgrade keep that ID. Loading a dump assigns another, even in the same database.
-    """
+    """The place is the table's object ID, which standbys and pg_upgrade keep. Loading a dump assigns another."""
     database_id, name, table_id, started_at, version, may_read_cluster, branch, instance = _row(
         connection,
         "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
@@ -100,17 +97,15 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
     if may_read_cluster:
         clusters[str(version)] = str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
     # A server has no name, so it is known by its start time or, after a clean restart, by its address and the last
-    # reset of its statistics. An address such as `db` exists everywhere, but a server from a backup resets them.
+    # reset of its statistics. The address alone could be `db` in every environment, but a restore resets the
+    # statistics.
     servers = [f"started {started_at}", f"{_address(connection)} reaches {instance}"]
     places = [f"{table_id} in {database_id}", f"{table_id} in {name}"]
     return Fingerprint(places, servers, clusters=clusters)
 
 
 def _mysql(connection: Connection, table: str) -> Fingerprint:
-    """Read a MariaDB or MySQL fingerprint, in which the server includes the time of the table's creation.
-
-    Containers can have the same host name in each environment, but a clone's table was created later.
-    """
+    """The server includes the table's creation time, because containers in all environments can share a host name."""
     name, *server, created_at = _row(
         connection,
         "SELECT DATABASE(), @@hostname, @@port, @@server_id, (SELECT UNIX_TIMESTAMP(create_time)"

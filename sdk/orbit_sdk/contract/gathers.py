@@ -1,7 +1,8 @@
 """Builds the idempotency keys of a gather's children, and its *parts*: step records that list some of the children.
 
 A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
-gather they belong to. Those contain the parent's ID, so a replay gets a part instead of submitting them again.
+gather they belong to. The keys contain the parent's ID, so a replay, which has a new ID, would submit the children
+again. To prevent that, it gets a part that lists them.
 """
 
 import re
@@ -66,7 +67,7 @@ def gather_key(parent_id: str, gather: str, position: int) -> str:
 
 
 def part_name(gather: str, number: int) -> str:
-    """Return the name of a gather's part. Numbers begin at 1."""
+    """Numbers begin at 1."""
     return _part_name(_digest(gather), number)
 
 

@@ -1,8 +1,8 @@
 """Generates and recognizes the idempotency keys of calls that name none, and of follow-up tasks.
 
-A key's form tells the server how it can be repeated. A *direct* key is not used again, and an *outbox* key only while
-its entry is pending. A *workflow* key is derived again in each attempt, and stands for the same call whatever the
-submission contains.
+A key's form tells the server how it can be repeated. A *direct* key, of a call that bypasses the outbox, is not used
+again. An *outbox* key is repeated only while its entry is pending. A *workflow* key is derived again in each attempt,
+and stands for the same call whatever the submission contains.
 """
 
 import hashlib
@@ -26,13 +26,13 @@ def new_direct_key() -> str:
 
 
 def new_outbox_key(label: str = "") -> str:
-    """Return a new outbox key, which begins with a valid `label` so that a search by prefix finds it."""
+    """A valid `label` begins the key, so that a search by prefix finds it."""
     prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
 
 def workflow_key(first_task_id: str, call: str) -> str:
-    """Return the key of one call of a workflow. `call` is any text that tells the call from the workflow's others."""
+    """`call` is any text that tells this call from the workflow's others."""
     return f"{_WORKFLOW}{first_task_id}:{hashlib.sha256(call.encode(errors='backslashreplace')).hexdigest()[:32]}"
 
 
@@ -64,6 +64,6 @@ def is_outbox_key(key: str) -> bool:
 
 
 def cause_in(key: str) -> str | None:
-    """Return the ID of the task whose end caused this call, or the reference of its outbox entry."""
+    """Return the task ID or the reference in a follow-up task's key."""
     match = _KEY.fullmatch(key)
     return None if match is None else match[1]

@@ -19,7 +19,7 @@ PROGRESS_MESSAGE_LENGTH_MAX = 1000
 LOG_BYTES_MAX = 64 * KIB  # per attempt; the oldest lines are dropped first
 NAME_LENGTH_MAX = 128
 HORIZON_MS_MAX = 315_360_000_000  # 3,650 days: the longest delay or time until a deadline
-HOLD_MS_MAX = 86_400_000  # 1 day
+HOLD_MS_MAX = 86_400_000
 PLAN_INTERVAL_MS_MAX = 31_622_400_000  # 366 days
 WAIT_MS_MAX = 30_000  # of a long poll
 PAGE_LIMIT_MIN, PAGE_LIMIT_MAX = 1, 200
@@ -30,7 +30,7 @@ AGED_PRIORITY_MIN, AGED_PRIORITY_MAX = 0, 9
 ATTEMPT_TIMEOUT_MS_MIN, ATTEMPT_TIMEOUT_MS_MAX = 100, 86_400_000
 REQUEST_HEADER_KEY_LENGTH_MAX = 128  # of an idempotency key
 RETRY_ATTEMPTS_MAX = 100
-RETRY_BACKOFF_MS_MAX = 86_400_000  # 1 day
+RETRY_BACKOFF_MS_MAX = 86_400_000
 RETRY_ATTEMPTS_DEFAULT = 3
 RETRY_INITIAL_BACKOFF_MS_DEFAULT = 1_000
 RETRY_MAX_BACKOFF_MS_DEFAULT = 60_000
@@ -40,7 +40,7 @@ KEY_WEIGHT_MIN, KEY_WEIGHT_MAX = 1, 100
 QUOTA_MAX = 2**53 - 1  # the largest integer that every JSON parser reads exactly
 START_RATE_STARTS_MAX = 1_000_000
 START_RATE_PER_MS_MAX = 2_678_400_000  # 31 days
-DEBOUNCE_WAIT_MS_MAX = 86_400_000  # 1 day
+DEBOUNCE_WAIT_MS_MAX = 86_400_000
 
 # The worker protocol.
 FRAME_BYTES_MAX = 1024 * KIB
@@ -67,18 +67,18 @@ INHERITED_TAGS_MAX = 40
 HANDLERS_MAX = 500  # in one request
 ENDINGS_MAX = 200  # in one response
 FAILURES_MAX = 100  # in one response of `/v1/failures:watch`
-# For how long failures are still recorded when no worker asks for them, and for how long a settlement is listed.
+# Failures are recorded for this long after a worker last asked for them. Endings for `on_settled` are listed as long.
 WATCH_PERIOD = timedelta(days=30)
 
 # A deleted task leaves nothing behind by which its ID could be told from one that never existed.
 NO_SUCH_TASK = "no such task; it may have been deleted after its retention period"
 
-# How long a payload is kept after a reconciliation, for an `on_settled` task of which no worker has told Orbit yet.
+# A reconciled task keeps its payload this long, in case it has an `on_settled` task that no worker has declared yet.
 RECONCILED_HOLD = timedelta(days=1)
 CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
-JITTER_RATIO = 0.2  # A delay varies by up to this fraction in either direction.
+JITTER_RATIO = 0.2  # A retry's delay varies by up to this fraction in either direction.
 WITHOUT_JITTER = "8000"  # An attempt whose ID ends with this gets the unchanged delay.
 
 
@@ -95,7 +95,7 @@ def decode_tags(column: str | None) -> tuple[str, ...]:
 
 
 class EndingKind(enum.StrEnum):
-    """Why a worker must learn of an ending."""
+    """What follows an ending up: `on_failure`, `on_settled`, or Celery's results."""
 
     FAILURE = "FAILURE"
     SETTLEMENT = "SETTLEMENT"
@@ -103,7 +103,7 @@ class EndingKind(enum.StrEnum):
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    # The pauses double, so that a short task is erased soon and a long wait costs little.
+    # The pauses between checks for erasing a sensitive payload double, so that a long wait costs little.
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)
 
 

@@ -100,7 +100,6 @@ def _signature(key: str, encoded: str) -> str:
 
 
 def _read(encoded: str, request: Request) -> Login:
-    """Check the form, age and request of claims whose signature is valid."""
     try:
         claims = json.loads(base64.urlsafe_b64decode(encoded))
         login = Login(claims["user_id"], claims["user_name"], Role(claims["role"]), claims["prefix"], claims["origin"])

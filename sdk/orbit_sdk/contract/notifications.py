@@ -8,13 +8,14 @@ import time
 from collections import deque
 from typing import Any
 
-LONE_SECONDS = 0.015  # the usual silence
+LONE_SECONDS = 0.015  # the usual silence of a `Throttle`
 STREAM_SECONDS = 0.2  # the longer silence of a busy sender, whose commits are less than LONE_SECONDS apart
 PAYLOADS_MAX = 1024
 _IDLE = 0  # libpq's status outside a transaction
-# PostgreSQL keeps notifications until every listener has taken them, so a frozen listener would fill its queue.
+# This disconnects a frozen listener, for which PostgreSQL would keep notifications until its queue is full.
 _DROP_IF_FROZEN = "SELECT set_config('tcp_user_timeout', '60s', false) WHERE current_setting('tcp_user_timeout') = '0'"
-# A transaction that notifies holds a lock of the whole cluster during its commit, which may be waiting for a replica.
+# The wait is limited, because another notifying transaction holds a cluster-wide lock while its commit waits for a
+# replica.
 _NOTIFY = "SELECT set_config('lock_timeout', '250ms', true), pg_notify(%s, %s)"
 
 
@@ -76,7 +77,7 @@ class Subscription:
 
 
 class Throttle:
-    """Keeps a process silent for a moment after each notification.
+    """Keeps a process silent for a moment after each notification, so that a busy one does not notify for every commit.
 
     A skipped notification is never sent: the receiver polls during each silence, and once after it. There is no lock,
     because a forked process could inherit a held one. A race only costs one more notification.

@@ -21,7 +21,7 @@ def is_published() -> bool:
 
 
 def pip_argument(package: str, version: str, extras: str = "") -> str:
-    """Return what a user gives pip to install the package. `extras` includes its brackets."""
+    """`extras` includes its brackets."""
     return f"{package}{extras}=={version}" if is_published() else f"{_PATHS[package]}{extras}"
 
 

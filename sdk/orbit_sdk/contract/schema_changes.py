@@ -152,8 +152,8 @@ def changed_table(statement: str) -> str | None:
 def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any:
     """Call `execute` with short lock waits. `cursor` must bypass execute wrappers.
 
-    One setting limits both the first and the final wait. So a change that does nothing takes the lock first, with the
-    short limit. The longer one then applies only to transactions that begin later.
+    One setting limits the waits at both the start and the end of a change. So a change that does nothing first waits
+    out the open transactions, with the short limit. The longer one then applies only to later transactions.
     """
     cursor.execute("SELECT @@lock_wait_timeout")
     (previous,) = cursor.fetchone()
@@ -206,7 +206,8 @@ class OnlineIndexes:
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
         self._table = table
-        # The server's backend sets its search path only in transactions, in which CONCURRENTLY cannot run.
+        # Names need their schema, because the server's backend sets its search path only in transactions, which
+        # CONCURRENTLY forbids.
         ((self._schema, size),) = self._rows(
             "SELECT relnamespace::regnamespace::text, pg_relation_size(oid) FROM pg_class WHERE oid = %s::regclass",
             table,
@@ -221,7 +222,7 @@ class OnlineIndexes:
         self._execute(f"ALTER INDEX {self._schema}.{name}_new RENAME TO {name}")  # This blocks no query.
 
     def create(self, name: str, definition: str, *, unique: bool = False) -> None:
-        """Build the index unless it exists. `definition` is the SQL that follows the table's name."""
+        """`definition` is the SQL that follows the table's name."""
         if self._is_usable(name):
             return
         self.drop(name)  # An interrupted build leaves an invalid index.
@@ -241,7 +242,7 @@ class OnlineIndexes:
         return bool(self._rows(query, f"{self._schema}.{name}"))
 
     def _execute_unless_locked(self, statement: str) -> None:
-        """Writes to the table queue up behind the statement while it waits for its lock."""
+        """Give up after a short wait, because writes to the table queue up behind the statement."""
         self._execute(
             f"DO $$ BEGIN SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {statement};"
             " EXCEPTION WHEN lock_not_available OR deadlock_detected THEN NULL; END $$"

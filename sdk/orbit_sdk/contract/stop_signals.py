@@ -89,7 +89,7 @@ class DuplicateFilter:
     until: float = -math.inf  # Signals before this monotonic time are duplicates.
 
     def admit(self) -> bool:
-        """Note a signal, and return whether it is a new request."""
+        """Return whether a signal that arrives now is a new request."""
         now = time.monotonic()
         if now < self.until:
             return False
@@ -154,7 +154,7 @@ def _ignore_duplicates_at_exit() -> None:
 
 
 class ExitTimer:
-    """Create this before the interpreter begins to exit, because no thread can be started after that."""
+    """Forces an exit after a countdown. Create it early, because an exiting interpreter starts no threads."""
 
     def __init__(self, status: int, *, before_exit: Callable[[], None] = lambda: None) -> None:
         self._status = status
@@ -163,7 +163,7 @@ class ExitTimer:
         threading.Thread(target=self._run, name="orbit-exit", daemon=True).start()
 
     def start(self, seconds: float) -> None:
-        """Begin the countdown. Only the first call has an effect."""
+        """Only the first call has an effect."""
         self._seconds.put(seconds)
 
     def _run(self) -> None:

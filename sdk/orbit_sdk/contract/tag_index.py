@@ -1,8 +1,8 @@
-"""Builds the queries of `orbit_task_tag` (docs/internals/decisions/keys.md).
+"""Builds the queries of `orbit_task_tag`, which has a row for each tag of each task.
 
 A search may want only the few failed tasks among a tag's millions, so the table has copies of each task's final state
-and handler. A search merges one page from each of several seeks. In the SQL, `g` is a row of the table, and `t` its
-task.
+and handler. A *seek* reads one range of an index on them, and a search merges a page from each seek. In the SQL, `g` is
+a row of the table, and `t` its task.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-NOT_ENDED = ""  # the `final_state` of an unfinished task
+NOT_ENDED = ""  # The `final_state` of an unfinished task. An older server leaves it unset, so every search includes it.
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
 
@@ -20,7 +20,8 @@ HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 
 FEW_TAGGED_MAX = 200  # With no more unfinished tasks than this, a tag's own rows are cheap to read.
 FEW_IN_STATE_MAX = 5000  # the most tasks that a search lists by their state, instead of reading the tag's rows
 
-# PostgreSQL has no index hints, so these indexes are partial there, with a condition that holds for every row.
+# PostgreSQL has no index hints. These indexes get a condition that is always true, so only a query that repeats it can
+# use them.
 CONDITIONS = {
     "tag_by_state": "length(final_state) <> -1",
     "tag_by_handler": "abs(handler_ref) <> -1",
@@ -77,8 +78,8 @@ class TagIndex:
     def _few_in_unfinished_states(self, wanted: Wanted) -> list[str] | None:
         """Return the IDs of the namespace's tasks in the wanted states, if listing them is cheaper than the seeks.
 
-        A tag's rows do not tell the unfinished states apart, so a seek might read a million ready tasks for ten
-        running.
+        A tag's rows do not tell the unfinished states apart, so a seek might read a million ready tasks to find ten
+        running ones.
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
         seeks = self._in_final_state(wanted, NOT_ENDED)
@@ -135,9 +136,10 @@ def _placeholders(values: Collection[object]) -> str:
 
 
 def shared_tasks_sql(namespace_id: str, table_prefix: str = "") -> str:
-    """Return SQL for the unfinished tasks that do the work of a call with a tag, which they themselves may lack.
+    """Return SQL for the unfinished tasks into which a call with the tag was merged.
 
-    `namespace_id` is SQL. Its parameters come first, and then the tag.
+    A debounced or unique task has the tags of only one call, so `orbit_task_tag` can miss it. `namespace_id` is SQL,
+    whose parameters precede the tag.
     """
     return (
         f"SELECT DISTINCT t.task_id, t.parent_task_id FROM {table_prefix}orbit_merged_call c"

@@ -44,7 +44,7 @@ class Watchdog:
         self._is_running = False
 
     def watch(self, request: Request) -> None:
-        """Watch a request until `forget`. A request without a time limit can be watched only on Linux."""
+        """A request without a time limit can be watched only on Linux."""
         if request.descriptor is None or (request.seconds_max is None and sys.platform != "linux"):
             return
         request.due_at = time.monotonic() + (request.seconds_max or self._seconds)

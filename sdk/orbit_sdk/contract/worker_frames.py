@@ -358,5 +358,5 @@ encode: Final = json.Encoder(enc_hook=_plain).encode
 
 
 def raw(text: str | None) -> Raw | None:
-    """Return JSON text as a member that is sent exactly as it is."""
+    """Mark JSON text to be sent unchanged."""
     return None if text is None else Raw(text)

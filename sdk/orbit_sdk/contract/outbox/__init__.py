@@ -6,9 +6,10 @@ The SDK's commands and a server with ORBIT_OUTBOXES both run it. A relay works o
 - The commands of one task or schedule share a `reference`, and those of one transaction form a *group*.
 - In each *round*, a relay sends a batch of entries, delivers the due commands, and erases sensitive arguments.
 - In a *backlog*, at least a full batch of entries is due.
-- A *tombstone* is a canceled entry that is sent anyway. It takes its idempotency key with a task that is canceled on
-  arrival, so that a copy of the call in a stalled request is only a duplicate.
+- A canceled entry is sent anyway, as a *tombstone*. It takes the idempotency key, so that a copy of the call in a
+  stalled request is only a duplicate.
+- An entry's `request` is its submission, as JSON. Its `position`, or else its ID, is its order among the calls.
 - An entry's `fairness_hash` identifies its queue in the high bits and its fairness key in the low bits. Its `burst`
-  identifies its debounce group.
+  identifies its debounce group, in which releases before 2.0 let a newer entry *supersede* an older one.
 - A *tree* is a task together with its descendants.
 """

@@ -3,8 +3,8 @@
 A group's commands have the same `next_attempt_at`. A request takes one *page* of due commands. A large group must not
 delay a later cancel or signal, so if the first page is full, a page of later groups goes first.
 
-Ending a task can let another start, which a later page was to cancel. So Orbit may *defer* the cancels of the *cut
-group*, which continues beyond the page. They are sent again at the end of their group.
+The *cut group* is the one that continues beyond the page. Canceling one of its tasks could let another start before a
+later page cancels it. So Orbit may *defer* such cancels, which are sent again at the end of their group.
 """
 
 import json
@@ -118,7 +118,8 @@ class Commands:
     def _pending(self, references: Sequence[str]) -> dict[str, list[Command]]:
         if not references:
             return {}
-        # With a condition on the state, stale statistics could make the database read every pending command.
+        # The state is selected instead of filtered on, or stale statistics could make the database read every pending
+        # command.
         columns = f"state = 'PENDING' AND destination = %s, {', '.join(Command._fields)}"
         markers = ", ".join(["%s"] * len(references))
         statement = f"SELECT {columns} FROM {COMMAND_TABLE} WHERE reference IN ({markers})"
@@ -134,7 +135,7 @@ class Commands:
         queued = [(command, due) for due in page.references for command in pending.get(due.reference, [])]
         entries = self._settled_entries({command.entry_id for command, _ in queued if command.entry_id})
         items: list[_Item] = []
-        postponed: set[str] = set()  # references
+        postponed: set[str] = set()
         cut_group, bytes_left, singles = page.cut_group, BODY_BYTES_MAX - ROW_BYTES, 0
         for command, due in queued:
             if command.reference in postponed:
@@ -189,10 +190,10 @@ class Commands:
         return Row({**members, **{name: value for name, value in request._asdict().items() if value}})
 
     def _answer_without_task(self, command: Command, entry: _EntryState) -> Answer:
-        if entry.state == "PENDING":  # Its tombstone has failed.
+        if entry.state == "PENDING":  # Sending its tombstone has failed.
             status = Status.UNANSWERED if self._orbit.is_unreachable else Status.LATER
             return Answer(status, code=entry.error_code, message=entry.error_message)
-        if entry.is_old_cancel:  # It was canceled again a moment ago.
+        if entry.is_old_cancel:  # A 1.10.0 process has just canceled it again.
             return Answer(Status.WAITING)
         if entry.error_code == CANCEL_REFUSED:
             return Answer.of_error("PERMISSION_DENIED", entry.error_message)
@@ -220,14 +221,14 @@ class Commands:
         answers = self._orbit.deliver(self._table.outbox_id, [item.row for item in items])
         by_command = {}
         for item, answer in zip(items, answers, strict=True):
-            # The signal was written before the cancel, so its sender has done nothing wrong.
+            # A signal that preceded its entry's cancel finds only the tombstone. That is no error of its sender.
             is_overtaken = item.is_of_tombstone and item.command.action == "SIGNAL"
             is_moot = is_overtaken and answer.code == "FAILED_PRECONDITION"
             by_command[item.command] = Answer(Status.DONE) if is_moot else answer
         return by_command
 
     def _record(self, answers: Sequence[tuple[Command, Answer]]) -> None:
-        postponed: set[str] = set()  # references
+        postponed: set[str] = set()
         for command, answer in answers:
             if answer.status == Status.REFUSED:
                 self._refuse(command, answer)
@@ -273,7 +274,7 @@ class Commands:
 
 
 def _with_defer(item: _Item) -> _Item:
-    """Let Orbit defer a cancel of the cut group, unless it has reached the end of that group."""
+    """Let Orbit defer a cancel, but only once."""
     if item.command.action != "CANCEL" or item.due.is_deferred:
         return item
     return item._replace(row=Row({**item.row.members, "defer": True}))

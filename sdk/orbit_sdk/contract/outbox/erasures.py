@@ -30,7 +30,7 @@ class _Erasure(NamedTuple):
 
 
 def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
-    """Check some of the due erasures, and return whether another round has work at once."""
+    """Return whether another round has work at once. Rows with another action are 1.10.0's schedule changes."""
     query = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     erasures = [_Erasure._make(row) for row in table.execute(query, table.destination, table.timestamp())]
     for erasure in erasures:
@@ -71,9 +71,7 @@ def is_sensitive(request: str) -> bool:
 
 
 def erased(request: str) -> str:
-    """Replace a sensitive payload with a digest. That must never change: a repeated idempotency key is compared with
-    it.
-    """
+    """Replace a sensitive payload with a digest. Its form must not change: repeated calls are compared with it."""
     members = _sensitive_members(request)
     if members is None or ERASED in members:
         return request

@@ -1,7 +1,7 @@
 """Shares the relay's batches between queues and fairness keys, so that no backlog delays the others.
 
 Half of a full batch goes to the *rotation*: to the queues in turn, and within each to its keys in turn. The relay walks
-an index and jumps over the rest of each key that fills a *page* (one read), so a large backlog costs no more.
+an index and jumps over the rest of each key that fills a *page* (one read), so the cost does not grow with the backlog.
 
 Entries without a key count as one more key, and those of older SDKs as one more queue. Below, a `key` is a whole
 fairness hash.
@@ -48,7 +48,7 @@ class KeyRotation:
         return [entries[entry_id] for entry_id in chosen if entry_id in entries]
 
     def put_back(self, entry_ids: Collection[int]) -> None:
-        """Give back their turn to the keys and queues that `share` has passed, but whose entries did not fit."""
+        """Restore the turns of the keys and queues whose entries `share` chose, but the request had no room for."""
         # In reverse, so that the earliest missed queue is next.
         for queue, due_by_key in reversed(self._last_due.items()):
             missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]

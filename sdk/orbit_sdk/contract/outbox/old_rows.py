@@ -1,7 +1,7 @@
 """Converts the rows that a web process of 1.10.0 still writes during a deploy.
 
-It marks the cancel of an unsent entry as REFUSED with the code CANCELING, and stores the change of a schedule in the
-state of the erasures.
+It marks the cancel of an unsent entry as REFUSED with the code CANCELING, and stores the change of a schedule as
+DEFERRED instead of PENDING.
 """
 
 from collections.abc import Sequence

@@ -15,10 +15,10 @@ LONGEST_DELAY_SECONDS = 60.0
 
 class Orbit(ABC):
     log: ClassVar[logging.Logger]
-    is_unreachable = False  # in the current round, which this ends
+    is_unreachable = False  # A failure to reach Orbit ends the current round.
 
     def deliver(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
-        """Return an answer for each row. One that fails the whole request does not stop the others."""
+        """Return an answer for each row. If one row fails the whole request, send them one by one."""
         try:
             return self._request(outbox, rows) if rows else []
         except Unsendable as error:
@@ -39,11 +39,11 @@ class Orbit(ABC):
 
     @abstractmethod
     def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
-        """Send the rows in one request. Raises Unsendable."""
+        """Raises Unsendable."""
 
     @abstractmethod
     def _is_outage(self, attempts: int) -> bool:
-        """Whether this relay, and not the row, is why a row that has failed this often got no answer."""
+        """Whether a row went unanswered because of an outage, and not because of its content."""
 
     @abstractmethod
     def has_ended(self, task_id: str) -> bool:

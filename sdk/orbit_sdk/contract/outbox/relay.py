@@ -31,8 +31,6 @@ ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batche
 
 @dataclass
 class RoundResult:
-    """Counts the entries and commands of one round."""
-
     seen: int = 0
     sent: int = 0
     refused: int = 0
@@ -99,8 +97,9 @@ class Rounds:
         return fitting
 
     def _send_overtaken(self, accepted: Sequence[Entry]) -> None:
-        """Send the older calls of the accepted entries' debounce groups. Orbit would run one that arrived after the
-        newer task's start.
+        """Send the older calls of the accepted entries' debounce groups now.
+
+        Orbit would run such an *overtaken* call if it arrived after the newer task's start.
         """
         debounced = [entry for entry in accepted if entry.burst is not None and not entry.is_canceled]
         self._send_ahead(self._table.overtaken_by(debounced, OVERTAKEN_MAX))
@@ -115,7 +114,7 @@ class Rounds:
                 entries = entries[len(part) :]
 
     def _send(self, entries: Sequence[Entry]) -> dict[int, str]:
-        """Send the entries in one request, and return the statuses of those that were tried."""
+        """Return the statuses of the entries that were tried."""
         reasons = self._commands.reasons_of([entry for entry in entries if entry.is_canceled])
         rows = [self._row(entry, reasons.get(entry.id)) for entry in entries]
         statuses: dict[int, str] = {}

@@ -87,7 +87,7 @@ class Position(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One row of a request. `request` and `payload` are stored JSON, which is sent as it is."""
+    """`request` and `payload` are stored JSON, which is sent as it is."""
 
     members: Mapping[str, object]
     request: str | None = None  # becomes the member `task`
@@ -112,7 +112,7 @@ def body_of(outbox: str, rows: Sequence[Row], queue_id_of: Callable[[str], str])
 
 
 def queue_of(request: str) -> str:
-    """Return the name or the ID of a stored request's queue. Raises Unsendable."""
+    """Return the queue's name or ID. Raises Unsendable."""
     return _queue_member(request)[0]
 
 

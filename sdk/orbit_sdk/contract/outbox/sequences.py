@@ -3,7 +3,7 @@
 A request begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts none after one that it
 refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need no lock.
 
-Each unsent entry has a row, its *place*, with a *digest* that identifies its sequence.
+Each unsent entry of a sequence has a row in another table, its *place*, whose *digest* identifies the sequence.
 
 If a call with a unique key or a debounce key overtook a cancel, Orbit could merge it with the task that is about to be
 canceled. The outbox has no column for the unique key, so a call waits for the earlier cancels of all unique and
@@ -21,7 +21,7 @@ from .table import Entry, OutboxTable, Timestamp
 
 _INDEX = "orbit_outbox_by_sequence"
 
-HOLD_SECONDS = 1.0  # for an entry that has to wait for something else
+HOLD_SECONDS = 1.0  # for which a waiting entry is postponed
 _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a call wait without need.
 
 
@@ -35,8 +35,10 @@ class _Place(NamedTuple):
     awaits_callback: bool
 
     def can_go_with(self, first: _Place) -> bool:
-        """Return whether one request can have both entries. Orbit continues after an item of a deleted queue, but
-        relays send that item again, so it would arrive out of order.
+        """Return whether one request can have both entries.
+
+        They need the same queue. If one queue was deleted, Orbit would accept the later entry, and the relay would send
+        the earlier one again, out of order.
         """
         return self.is_due and self.queue_hash == first.queue_hash
 
@@ -85,7 +87,7 @@ class Sequences:
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
     def _digests_of(self, batch: Sequence[Entry]) -> dict[int, str]:
-        """Read the sequences. An entry without a place was sent by another relay, so a repeat changes nothing."""
+        """An entry without a place was sent by another relay, so a repeat changes nothing."""
         ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
         if not ids:
             return {}

@@ -44,7 +44,7 @@ def _update_one_by_one(database: Any, changes: Mapping[int, Changes], guard: str
 
 
 def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
-    """Delete at least one row, and return how many there were."""
+    """`ids` must not be empty."""
     table = by_index(database, "PRIMARY", name)
     if database.vendor == "mysql":
         # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
@@ -58,7 +58,7 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
 
 
 def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
-    """Delete the tags and places of at least one entry. The relay may have no grant on an unused feature's table."""
+    """`entry_ids` must not be empty. A table is touched only if needed, because the relay may have no grant on it."""
     requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
         for member, table, column in (("tags", TAG_TABLE, "entry_id"), ("sequence_key", PLACE_TABLE, "id")):
@@ -84,7 +84,7 @@ def member_of(request: str, name: str) -> object:
 
 
 def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
-    """Return the table with an index hint. On SQLite, NOT INDEXED leaves only the primary key."""
+    """On SQLite, NOT INDEXED leaves only the primary key."""
     if database.vendor not in ("mysql", "sqlite"):
         return table
     if database.vendor == "mysql":
@@ -93,8 +93,9 @@ def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
 
 
 def _update_without_message(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
-    """Update the sent entries whose message is already empty, and return how many. MariaDB needs a temporary table on
-    disk for a join that sets a TEXT column.
+    """Update the sent entries whose message is already empty, and return how many.
+
+    This spares MariaDB the temporary table on disk that it needs for a join that sets a TEXT column.
     """
     all_are_sent = all(change.get("state") == "SENT" for change in changes.values())
     if database.vendor != "mysql" or len(changes) <= 1 or not all_are_sent:

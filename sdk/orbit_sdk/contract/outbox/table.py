@@ -2,7 +2,7 @@
 
 The statistics usually say that nothing is pending, so planners would scan or sort all of a sudden backlog. MySQL and
 SQLite therefore get index hints. On PostgreSQL, subqueries such as `(SELECT 'PENDING')` hide values from the planner,
-and a *bookmark* skips dead rows.
+and reads start at a *bookmark*, the first pending entry's due time, to skip dead rows.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ from .rows import BODY_BYTES_MAX, ROW_BYTES
 from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
 
 BEFORE_ALL_KEYS = -1
-SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # A full batch of such requests is read at once, and a larger one on demand.
+SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # Only requests up to this size are read with their entries.
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
 # The first is better if most pending entries are postponed, and the second if most have another destination.
@@ -73,13 +73,13 @@ class Entry(NamedTuple):
 
 class Work(NamedTuple):
     entries: list[Entry]
-    has_commands: bool  # even if its entry must be sent first
+    has_commands: bool  # A command is due, even if its entry must be sent first.
     has_keys: bool  # The backlog's entries differ in their queues or fairness keys.
     has_erasures: bool
 
 
 class OutboxTable:
-    """The rows of one database and destination. `now` returns the time as the project stores it."""
+    """`now` returns the time as the project stores it."""
 
     def __init__(self, connection: Callable[[], Any], destination: str, now: Callable[[], datetime]) -> None:
         self._connection = connection
@@ -98,7 +98,7 @@ class OutboxTable:
         return hashlib.sha256(f"{name}\n{self.destination}".encode()).hexdigest()[:32]
 
     def may_have_work_within(self, seconds: float) -> bool:
-        """Check cheaply for work. PostgreSQL plans this much faster than `find_work`."""
+        """PostgreSQL plans this much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # The query would read the dead rows.
             return True
         return bool(self._rows(_ANY_DUE, [self.destination, self.timestamp(seconds=seconds)] * 3))
@@ -221,9 +221,7 @@ class OutboxTable:
         statements.update_where(self.connection, changes, "state = 'PENDING'")
 
     def record_outcomes(self, changes: Mapping[int, Changes], *, tombstones: Collection[int]) -> None:
-        """Update the pending entries. One that was canceled meanwhile stays pending: only its tombstone's answer is
-        final.
-        """
+        """An entry that was canceled during the request stays pending, so that its tombstone is sent."""
         now = {"updated_at": self.timestamp()}
         calls = {entry_id: new | now for entry_id, new in changes.items() if entry_id not in tombstones}
         canceled = {entry_id: new | now for entry_id, new in changes.items() if entry_id in tombstones}
@@ -266,7 +264,7 @@ class OutboxTable:
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Return the first due time of a pending entry. A slow transaction may commit one before `previous`."""
+        """Ignore `previous`, because a slow transaction may commit an earlier entry."""
         first = (
             f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         )
@@ -275,7 +273,7 @@ class OutboxTable:
         return str(start)
 
     def _limit_clause(self, limit: int) -> str:
-        """Return a LIMIT clause. If a subquery hides it, PostgreSQL avoids a sort."""
+        """If a subquery hides the limit, PostgreSQL avoids a sort."""
         return f"LIMIT (SELECT {limit:d})" if self.connection.vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:

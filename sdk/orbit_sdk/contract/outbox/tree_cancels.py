@@ -25,7 +25,8 @@ class CancelRequest(NamedTuple):
     scope: str = "TASK"
     defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
     require_unfinished: bool = False
-    # The calls that it means, by their references and their tags. Without either, it means the task itself.
+    # The calls to cancel, if several share the task, by references and tags. Without either, the whole task is
+    # canceled.
     calls: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
 

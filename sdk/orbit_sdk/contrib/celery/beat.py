@@ -27,7 +27,7 @@ _is_ticking: ContextVar[bool] = ContextVar("orbit_celery_is_ticking", default=Fa
 
 
 def pause_during_outages(scheduler: Scheduler) -> None:
-    """A run stays due during the pause, so it also survives a restart of beat."""
+    """A run stays due during the pause, so it survives a restart of beat."""
     internals.surround_ticks(scheduler, _tick_when_available)
 
 

@@ -35,7 +35,7 @@ _LOCKED = (
 def reconnecting[T](function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If the connection turns out to be lost outside a transaction, try once more on a new one.
 
-    The second try calls `repeat`, if it is given, which can allow for a first try that has committed.
+    The second try calls `repeat`, if given, because the first may have committed.
     """
     connection = connections[entries.database()]
     initial_connection = connection.connection
@@ -93,7 +93,7 @@ def _like_a_request[T](function: Callable[[], T]) -> T:
 
 @contextmanager
 def _without_pools() -> Iterator[None]:
-    """Make this thread's connections bypass Django's connection pools for the block.
+    """Bypass Django's connection pools in this thread.
 
     Waiting for a pool could deadlock: the event loop waits for this thread, and the requests that have the pool's
     connections wait for the loop.

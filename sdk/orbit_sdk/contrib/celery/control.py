@@ -109,7 +109,7 @@ def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
 
 
 def _stamps_in(headers: object) -> Mapping[str, Any]:
-    """Return the stamps, which the command line gives as a list of "name=value"."""
+    """The command line gives stamps as a list of "name=value"."""
     if isinstance(headers, Mapping):
         return headers
     if not isinstance(headers, list | tuple) or not all(isinstance(pair, str) and "=" in pair for pair in headers):

@@ -1,7 +1,7 @@
 """Reads deliveries, and moves them between their stages.
 
-Several attempts and the synchronizer may compete for one delivery, so each change locks the row or is a guarded update.
-That returns False if the row has changed since it was read.
+Several attempts and the synchronizer may compete for one delivery. So each change either locks the row, or returns
+False if the row has changed since it was read.
 """
 
 import json
@@ -32,7 +32,7 @@ _SENT_BY = "attempt"  # the key, in a stored retry, of the attempt that sent it
 
 @dataclass(frozen=True)
 class Ending:
-    """`outcome` is a result, the arguments of a `Fail`, or the reason for a cancel.
+    """How a run ended. `outcome` is a result, the arguments of a `Fail`, or the reason for a cancel.
 
     In the state WAITING, the task runs again at `due_at`, with the message `retry` if there is one.
     """
@@ -88,7 +88,7 @@ def end(delivery: Delivery, ending: Ending) -> bool:
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
-    """The replay `task_id` starts with the original message."""
+    """Queue the delivery for the replay `task_id`, with its original message."""
     fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
     return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
 
@@ -98,7 +98,7 @@ def link(delivery: Delivery, task_id: str) -> bool:
 
 
 def purge(locked: list[Delivery]) -> list[Delivery]:
-    """Mark the deliveries that are still queued as purged, and return them."""
+    """Return the deliveries that were still queued."""
     return _update_allowed(Step.PURGE, locked, stages.purged_mark(time.time()))
 
 
@@ -149,7 +149,7 @@ def _check(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> None
 
 @contextmanager
 def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
-    """Open a transaction, and yield the attempt's delivery with its row locked. Create a missing row. Raises Fail."""
+    """Yield the attempt's delivery, locked in a transaction. Create a missing row. Raises Fail."""
     if statements.find(Delivery, reference) is None:
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
@@ -191,7 +191,7 @@ def _superseded() -> Fail:
 
 
 def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
-    """A commit can raise an error and still take effect."""
+    """Whether this attempt's ending is stored. A commit can raise an error and still take effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
 
@@ -230,7 +230,7 @@ def waiting() -> QuerySet[Delivery]:
 
 
 def queue_length(queue: str) -> int:
-    """Return the number of tasks that are due and have not started, including those in the outbox."""
+    """Count the due tasks that have not started, including those in the outbox."""
     if not has_table(entries.database(), Delivery._meta.db_table):
         return 0  # A project's system check may ask before the first `migrate`.
     return waiting().filter(queue=queue, starts_at__lte=time.time()).count()

@@ -85,7 +85,7 @@ def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
 
 
 def calls(found: Iterable[Delivery]) -> Iterator[Call]:
-    """Yield each delivery with its message, and skip the unreadable ones."""
+    """Skip the deliveries whose messages are unreadable."""
     for part in batched(found, CALLS_PER_QUERY, strict=False):
         submissions = _submissions_of(part)
         for delivery in part:
@@ -159,7 +159,7 @@ def _listed_as(delivery: Delivery, node: Node) -> str:
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task."""
+    """Follow Celery's `Request.info()`, but omit a sensitive task's arguments."""
     delivery, message = call.delivery, call.message
     is_running = _listed_as(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))

@@ -34,7 +34,8 @@ def install() -> None:
     internals.remember_declared("orbit")
     internals.choose_worker_class(_worker_for)
     messages.watch_published()
-    # A workflow's transaction must surround the last batch, so its wrapper is added second.
+    # `workflow_ids` wraps this method again, so that a workflow's transaction includes the last batch of the group's
+    # messages.
     group.apply_async = _in_batches(group.apply_async)
     workflow_ids.install()
     signals.worker_init.connect(_refuse_other_worker)
@@ -68,7 +69,7 @@ def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _has_generator(signature: object) -> bool:
-    """Celery sends a generator's tasks as it yields them, so the generator may wait for the earlier ones to run."""
+    """A generator's tasks are not batched, because it may wait for the earlier ones to run."""
     tasks = getattr(signature, "tasks", ())
     if isinstance(tasks, group):  # a chord's header
         return _has_generator(tasks)
@@ -87,7 +88,7 @@ def _prepare_beat(sender: Any, **kwargs: object) -> None:
 
 
 def _worker_for(app: Celery) -> str | None:
-    """Set Django up and return the path of Orbit's worker class, or return None for an app with another broker."""
+    """Return the path of Orbit's worker class, or None for another broker."""
     if not uses_orbit(app):
         return None
     from orbit_sdk.contrib.celery.project import require_django

@@ -95,7 +95,7 @@ def _project_names() -> Iterator[Names]:
 
 
 def canvas_classes() -> tuple[type[Signature], ...]:
-    """Return the classes of chains, groups and chords. The operator `|` creates the base class of `chain`."""
+    """The operator `|` creates `_chain`, the base class of `chain`."""
     return celery.canvas._chain, celery.group, celery.chord
 
 
@@ -169,8 +169,8 @@ def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
 
 
 def import_tasks(app: Celery) -> None:
-    """Import the modules that a worker imports, but keep Celery from setting Django up and checking it again."""
-    for any_app in all_apps():  # In Celery 5.3, a fixup also reacts to the imports of other apps.
+    """Import a worker's modules, but keep Celery from setting Django up and checking it again."""
+    for any_app in all_apps():  # In Celery 5.3, a fixup (its Django integration) also reacts to other apps' imports.
         for fixup in _django_fixups(any_app):
             fixup.validate_models = lambda: None
     app.loader.import_default_modules()
@@ -220,7 +220,6 @@ def forbid_waiting_for_results() -> None:
 
 
 def _django_fixups(app: Celery) -> list[Any]:
-    """Return the objects through which Celery sets Django up and closes its connections."""
     return [fixup.worker_fixup for fixup in app._fixups if isinstance(fixup, DjangoFixup)]
 
 
@@ -346,9 +345,9 @@ def received_format() -> str:
 
 
 def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[None]:
-    """Return a context in which this thread's calls of the backend's methods go to the interceptors with their names.
+    """Route this thread's calls of the backend's methods to the interceptors.
 
-    For example, inside `intercepting(backend, forget=spy)`, `backend.forget(id)` calls `spy(original_forget, id)`.
+    Inside `intercepting(backend, forget=spy)`, `backend.forget(id)` calls `spy(original_forget, id)`.
     """
     wrapped = vars(backend).setdefault("_orbit_wrapped", set())
     if interceptors.keys() - wrapped:
@@ -419,7 +418,7 @@ def _set(variable: ContextVar[Any], value: object) -> Iterator[None]:
 
 @contextmanager
 def replaced(owner: object, **attributes: object) -> Iterator[None]:
-    """Set attributes of `owner` for the block, and then restore them. No other thread may be using the object."""
+    """No other thread may be using `owner`."""
     own = vars(owner)
     previous = {name: own[name] for name in attributes if name in own}
     own.update(attributes)

@@ -1,4 +1,4 @@
-"""Runs the adapter's transactions at READ COMMITTED, whatever level the project has chosen for its own.
+"""Runs this package's transactions at READ COMMITTED, whatever level the project has chosen for its own.
 
 At a stricter level, a transaction reads from the snapshot of its first query. The last task of a chord could then miss
 the results of the others, and nothing would send the chord's callback.
@@ -15,7 +15,7 @@ from orbit_sdk.contrib.django.outbox import entries
 
 @contextmanager
 def read_committed() -> Iterator[None]:
-    """Open an atomic block on the outbox's database. Inside a caller's transaction, it has that transaction's level."""
+    """Inside a caller's transaction, the block has that transaction's level."""
     connection = connections[entries.database()]
     must_set = connection.get_autocommit() and _may_be_stricter(connection) and not is_forbidden(connection)
     with transaction.atomic(using=connection.alias):

@@ -61,10 +61,7 @@ class LogFile:
 
 
 def enable_loggers() -> None:
-    """Enable Orbit's loggers again.
-
-    `celery` imports Orbit before the project, whose `disable_existing_loggers` would then silence the whole worker.
-    """
+    """`celery` imports Orbit before the project, whose `disable_existing_loggers` would then silence the worker."""
     for logger in all_loggers():
         if logger.name.partition(".")[0] == _package_log.name:
             logger.disabled = False

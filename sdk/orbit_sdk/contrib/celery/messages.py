@@ -79,9 +79,7 @@ class Message:
         return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None
 
     def as_kombu(self, accept: list[str], *, redelivered: bool = False) -> kombu.Message:
-        """The result's `payload` raises ContentDisallowed unless `accept` has the content type or the serializer's
-        name.
-        """
+        """The result's `payload` raises ContentDisallowed unless `accept` allows its serializer."""
         return kombu.Message(
             self.body,
             content_type=self.content_type,
@@ -145,7 +143,7 @@ class Message:
 
 
 def reference_in(payload: object) -> str | None:
-    """Return the reference of the payload's delivery, or None if this is not the payload of a Celery task."""
+    """Return the reference of the payload's delivery, or None unless the task is Celery's."""
     match payload:
         case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():
             return reference if reference.isascii() else None  # A database may be unable to look up other letters.
@@ -175,7 +173,7 @@ def watch_published() -> None:
 
 
 def published_body(celery_id: str) -> Any:
-    """Return the body of the message with this ID that is being published.
+    """Return the unserialized body of the message that is being published, which a transport does not get.
 
     Return None if the message bypassed `before_task_publish`, or if a receiver has published another one meanwhile.
     """

@@ -1,4 +1,7 @@
-"""Passes a canvas's `Delivery.origin_at` on to its later steps. It decides which revocations apply to them."""
+"""Passes `Delivery.origin_at`, the time at which a canvas was sent, on to its later steps.
+
+A revocation expires, but still applies to the steps of a canvas that was sent before its expiry.
+"""
 
 import time
 from collections.abc import Iterator

@@ -105,7 +105,7 @@ def _named_app(name: object) -> Celery:
 
 @cache
 def all_tasks(app: Celery) -> Mapping[str, Task]:
-    """Import every module that a worker would import, and return the app's registry of tasks. Raises ConfigError."""
+    """Import every module that a worker would import. Raises ConfigError."""
     return _import_tasks(app)
 
 
@@ -141,7 +141,7 @@ def configured_queues(app: Celery) -> list[Queue]:
 
 
 def declared_queues(app: Celery) -> set[str]:
-    """Return the names of the queues in the settings and the tasks. Routing functions and calls can name others."""
+    """Routing functions and calls can name other queues than these."""
     # A Broadcast queue is left out, because its name is random.
     queues_or_names = [
         app.conf.task_default_queue,
@@ -154,7 +154,7 @@ def declared_queues(app: Celery) -> set[str]:
 
 
 def static_routes(app: Celery) -> Iterator[object]:
-    """Yield the routes that `task_routes` gives as data, and leave out routing functions."""
+    """Leave out routing functions."""
     setting = app.conf.task_routes
     routers = setting if isinstance(setting, list | tuple) else [setting]
     for router in routers:

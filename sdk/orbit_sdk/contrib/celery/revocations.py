@@ -34,8 +34,8 @@ _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
 # when the canvas was sent (`Delivery.origin_at`).
 KEEP_SECONDS = 3 * 3600
-# For fewer cancels than this, the synchronizer asks Orbit about each task. Reading their messages from the outbox in
-# one batch is slow, because the outbox has no index of task IDs.
+# With this many cancels, the synchronizer reads their messages from the outbox in one batch. That read is slow, because
+# the outbox has no index of task IDs.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the synchronizer leaves a batch of unsent tasks to the relay
 
@@ -59,7 +59,8 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
     )
     unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
     _cancel(unfinished, "revoked")
-    # A call that has joined a unique task keeps its message. Its cancel may leave the task running, without an ending.
+    # Canceling a joined call may leave the shared task running, so no ending would alert the synchronizer. Such a call
+    # has a stored message.
     may_have_joined = with_these_ids.filter(state=State.WAITING, message__isnull=False).values_list("pk", flat=True)
     statements.change_many(list(may_have_joined), partial(statements.update_many, is_urgent=True, check_at=0.0))
     # Each remaining ID has either ended already, or has not been sent yet.
@@ -91,7 +92,7 @@ def _record(digests: Collection[str], signal: int) -> None:
 
 
 def _mark_unsent(app: Celery, celery_ids: Collection[str]) -> None:
-    """No worker would store REVOKED for these IDs before they are sent."""
+    """Store REVOKED for the unsent IDs now, because a worker would do so only after they are sent."""
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     sent_digests = Delivery.objects.filter(id_digest__in=by_digest).values_list("id_digest", flat=True)
     for digest in by_digest.keys() - set(sent_digests):
@@ -107,7 +108,7 @@ def _mark_if_pending(app: Celery, celery_id: str) -> None:
 
 
 def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[str]:
-    """Record the stamps as revoked. With a `signal`, also revoke their running tasks, and return the IDs of those."""
+    """With a `signal`, also revoke the stamps' running tasks, and return their IDs."""
     alias, digests = entries.database(), _digests_of(stamps)
     with read_committed():
         entries.begin_writing(alias)
@@ -181,7 +182,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
 
 
 def _target_of(delivery: Delivery, entry: cancels.Entry | None) -> str:
-    """Return the call's reference, which spares other calls that share the task, unless it leads to another task."""
+    """Use the call's reference, to spare other calls that share the task, unless it leads to another task."""
     leads_to_task = entry is not None and entry.task_id == delivery.task_id
     return delivery.reference if leads_to_task or not delivery.task_id else delivery.task_id
 
@@ -204,7 +205,7 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
 
 
 def find(celery_id: object, tenant: str | None) -> Revocation | None:
-    """Return the ID's revocation. One that is older than KEEP_SECONDS comes without its signal."""
+    """A revocation older than KEEP_SECONDS comes without its signal."""
     found = list(_revocations_of([reference_of(str(celery_id))], tenant))
     for revocation in found:
         if revocation.revoked_at < time.time() - KEEP_SECONDS:

@@ -69,7 +69,7 @@ class Outgoing:
 
 
 class _GroupBatch:
-    """Collects the members of a group while it is sent, and writes them in the order of their calls.
+    """Collects the members of a group, and writes them in order.
 
     The project's receivers of publish signals run meanwhile, and may open a transaction or send a task of their own.
     """
@@ -81,7 +81,7 @@ class _GroupBatch:
 
     @property
     def is_usable(self) -> bool:
-        """False in a block that was opened after the group's call, whose rollback must not undo earlier members."""
+        """False in an atomic block opened after the group's call, whose rollback must not undo earlier members."""
         return _open_blocks() == self._blocks
 
     def add(self, outgoing: Outgoing) -> None:
@@ -102,7 +102,7 @@ _batch: ContextVar[_GroupBatch | None] = ContextVar("orbit_celery_batch", defaul
 
 
 def send(message: Message, queue: str) -> None:
-    """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
+    """Write the message in the current transaction, if there is one. Raises ConfigError."""
     scope = tenants.current_scope()  # The project may keep its active tenant in this thread.
     prepare = partial(_prepare, tenants.marked(message, scope), queue, scope, workflow_ids.key_of(message))
     outgoing = outside_event_loop(partial(reconnecting, prepare))
@@ -180,7 +180,7 @@ def _insert_one(outgoing: Outgoing) -> None:
             _, is_new = entries.get_or_add(outgoing.key, submission, backend=backend)
             if not is_new:  # An earlier attempt of the workflow has sent it.
                 return
-            # The first delivery may have outlasted its pruned entry.
+            # An earlier attempt's delivery may remain although its entry was pruned.
             Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
     else:
         insert_delivery = statements.insert_statement([delivery])

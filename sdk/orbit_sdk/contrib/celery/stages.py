@@ -1,4 +1,4 @@
-"""The state machine of a delivery: its stages, the events that change them, and how its row stores them."""
+"""The state machine of a delivery: its stages, the events (`Step`) that change them, and how its row stores them."""
 
 import enum
 import json
@@ -11,7 +11,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 
 
 class Stage(enum.Enum):
-    """The stage of a delivery. This is finer than the `State` in its row."""
+    """This is finer than the `State` in a delivery's row."""
 
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
     REQUEUED = enum.auto()  # A run has put the message back in its queue, so the next run is a redelivery.

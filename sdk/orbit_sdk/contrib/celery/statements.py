@@ -50,7 +50,7 @@ def find[M: models.Model](model: type[M], key: str) -> M | None:
 
 
 def update(model: type[models.Model], fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
-    """Update the rows, and return whether any matched `where`."""
+    """Return whether any row matched `where`."""
     connection = connections[entries.database()]
     with connection.cursor() as cursor:
         cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))
@@ -65,7 +65,7 @@ def delete(model: type[models.Model], keys: Collection[str]) -> None:
 
 
 def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
-    """Set `fields` in the delivery that matches `where` and return it, or return None if there is none.
+    """Start a delivery: set `fields` in the row that matches `where`, and return it or None.
 
     The same read sets `may_be_revoked`, which saves the attempt a query.
     """
@@ -117,7 +117,7 @@ def _plain(value: object) -> Any:
 
 
 def change_many(references: Collection[str], act: Action, *, only_waiting: bool = False) -> list[Delivery]:
-    """Lock the deliveries part by part, and call `act` with each part. Return the results of `act` as one list."""
+    """Call `act` with each locked part, and join the results."""
     return [delivery for part in change_parts(references, act, only_waiting=only_waiting) for delivery in part]
 
 

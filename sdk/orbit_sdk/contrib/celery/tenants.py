@@ -75,7 +75,7 @@ def activated_if_possible(request: Request) -> Iterator[None]:
 
 @contextmanager
 def activated_by_headers(request: Request) -> Iterator[None]:
-    """Send `task_prerun` and `task_postrun` around the block, if a header names the request's tenant."""
+    """If a header names the tenant, send `task_prerun` and `task_postrun`, whose receivers activate it."""
     task = request.task
     if all(request.request_dict.get(name) is None for name in tenant_headers(request.app)):
         yield
@@ -93,7 +93,7 @@ def activated_by_headers(request: Request) -> Iterator[None]:
 
 
 def within_tenant(submission: SubmitTask, message: Message, app: Celery) -> SubmitTask:
-    """Return the submission with the tenant in the message's headers mixed into its unique key, if it has both.
+    """Mix the tenant in the message's headers into the unique key, so that different tenants' calls never join.
 
     Other headers do not count, because tracing changes them for each call. The key's format must never change.
     """

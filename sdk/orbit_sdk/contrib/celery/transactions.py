@@ -34,7 +34,8 @@ _CANNOT_WAIT = (
 def install() -> None:
     """The waiting methods are patched, because programs create results from Celery's own classes.
 
-    The registration lets an atomic task run an `on_commit` callback that only sends Celery tasks before the commit.
+    `sends_through_outbox` tells an atomic task which `on_commit` callbacks only send tasks, so that it can run them
+    before its commit.
     """
     for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
         for name in names:

@@ -1,4 +1,7 @@
-"""Gives the Celery calls of a workflow their idempotency keys, and the same task ID in every attempt."""
+"""Gives the Celery calls of a workflow their idempotency keys, and the same task ID in every attempt.
+
+A workflow's code runs again in each attempt, and must not send a task twice.
+"""
 
 import uuid
 from collections.abc import Callable
@@ -26,7 +29,7 @@ _canvas: ContextVar[str | None] = ContextVar("orbit_celery_workflow_canvas", def
 
 
 def install() -> None:
-    """Patch the methods that draw the IDs of results, which they do before any hook runs."""
+    """Patch the methods that generate task IDs, because they do so before any hook runs."""
     Celery.send_task = _with_repeatable_id(Celery.send_task)
     Signature.freeze = _freezing_repeatably(Signature.freeze)
     for kind in internals.canvas_classes():
@@ -38,7 +41,7 @@ def key_of(message: Message) -> str | None:
     task_id, key = _sending.get() or (None, None)
     if task_id == message.id:
         return key
-    # The caller or a canvas has chosen the ID. Wherever arguments tell calls apart, another ID does so too.
+    # The caller or a canvas has chosen the ID. Outside a canvas, it tells calls apart, as their arguments do.
     return workflow_calls.next_key(message.task_name, _canvas.get() or (message.id, message.body))
 
 
@@ -51,7 +54,7 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
         if key is None:
             return send_task(app, name, args, kwargs, *more, **options)
         task_id = _id_of(key)
-        reset_token = _sending.set((task_id, f"{task_id}:{key}"))  # The label lets a search by the ID find the key.
+        reset_token = _sending.set((task_id, f"{task_id}:{key}"))  # The prefix lets a search by the ID find the key.
         try:
             return send_task(app, name, args, kwargs, *more, **{**options, "task_id": task_id})
         finally:

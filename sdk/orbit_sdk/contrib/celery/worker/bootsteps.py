@@ -74,7 +74,7 @@ class Bootsteps:
                 self._started.append(step)
 
     def stop(self, parent: Any, *methods: str) -> None:
-        """Call the steps' methods. As in Celery, all but `close` are called in reverse order."""
+        """As in Celery, all methods but `close` are called in reverse order."""
         for method in methods:
             steps = self._started if method == "close" else reversed(self._started)
             for step in steps:

@@ -1,7 +1,7 @@
 """Stores how a run ended, in one transaction: the delivery's state, the result and the messages that follow.
 
-An attempt and the synchronizer may try to end the same delivery at once. So the transaction begins with a guarded
-update of the delivery, and only the process whose update succeeds continues.
+An attempt and the synchronizer may try to end the same delivery at once. So the transaction first updates the delivery
+if it is unchanged, and only the process that succeeds continues.
 """
 
 import logging
@@ -26,7 +26,7 @@ _log = logging.getLogger("orbit_sdk.celery")
 
 @dataclass
 class Commit:
-    """Everything to write for one ending. A caller whose `write` succeeds calls `call_errbacks` next."""
+    """Call `call_errbacks` after a successful `write`."""
 
     request: Request
     delivery: Delivery

@@ -1,7 +1,7 @@
 """Masks a task's secret arguments while the worker handles it.
 
-Those of a SENSITIVE message are masked in errors, logs and Celery's result backend. Those of a HIDDEN one are masked
-only in the worker's reports to Orbit.
+A SENSITIVE message has Orbit's option `sensitive`, and is masked in errors, logs and Celery's result backend. A HIDDEN
+one has its caller's own `argsrepr` or `kwargsrepr`, and is masked only in the worker's reports to Orbit.
 """
 
 import copy
@@ -25,9 +25,9 @@ _CANVAS = ("chain", "chord", "callbacks", "errbacks")
 
 @contextmanager
 def concealing(request: Request) -> Iterator[None]:
-    """Mask the request's secret arguments in the block. Use it to run the project's code or store the result."""
+    """Use this to run the project's code or store the result."""
     secrecy = request.message.properties.get(SECRECY)
-    # A sender that did not know the task's options has left the message unmarked, but the worker is masking logs.
+    # If the sender did not know the task's options, only `masks_logging()` shows that it is sensitive.
     if secrecy == Secrecy.SENSITIVE or masks_logging():
         request.request_dict.update(MASKED_REPRS)
         logging.getLogger("celery.app.trace").addFilter(_mask_data)

@@ -72,7 +72,7 @@ class Controller(CeleryWorker):
         self.shutdown = Shutdown()  # `stops.py` replaces this default when a stop signal arrives.
         self._template: Template | None = None
         self._is_ready = False
-        self._announced: Shutdown | None = None  # the latest that `worker_shutting_down` was sent for
+        self._announced: Shutdown | None = None  # the last shutdown for which `worker_shutting_down` was sent
         all_tasks(app)
         internals.adopt_shared_tasks(app)
         internals.leave_connections_to_orbit()
@@ -95,8 +95,8 @@ class Controller(CeleryWorker):
     def running(self) -> Iterator[None]:
         """Start the worker's bootsteps, the template and the timer, and stop them after the block.
 
-        The template is forked here, which is unsafe once there are threads. So enter this before Orbit starts a thread,
-        and before `guard_connections`, which leads to one.
+        Forking the template is unsafe once there are threads. So enter this before Orbit starts one, as
+        `guard_connections` leads it to.
         """
         with ExitStack() as stack:
             self.on_start()
@@ -109,7 +109,6 @@ class Controller(CeleryWorker):
             self.blueprint.start(self, only=lambda step: not step.requires)
             self.start_processes(stack)
             self.blueprint.start(self)
-            # Building a tracer changes the task object for a moment, so all are built before threads run tasks.
             internals.build_tracers(self.app, self.hostname)
             stack.enter_context(in_background(partial(run_timer, self.timer)))
             yield
@@ -127,7 +126,7 @@ class Controller(CeleryWorker):
             stack.callback(self._template.close)
 
     def _stop(self) -> None:
-        """Close the worker's bootsteps, and then stop or terminate them, as Celery does."""
+        """Follow Celery's order."""
         self.on_close()
         stop_method = "terminate" if self.shutdown.how == "Cold" else "stop"
         self.blueprint.stop(self, "close", stop_method)
@@ -156,7 +155,7 @@ class Controller(CeleryWorker):
         return worker.concurrency
 
     def _pool_options(self, size: int) -> PoolOptions:
-        """Return how Orbit's worker starts and recycles the children. Without a template, each loads the project."""
+        """Without a template, each child loads the project."""
         if self._template is None:
             set_up = partial(loading.set_up_spawned, this_worker(), self.app_path, self.app.conf.include)
         else:
@@ -181,7 +180,6 @@ class Controller(CeleryWorker):
                 raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
 
     def _send_signals(self, worker: ExtensibleWorker, draining: threading.Event, stopping: threading.Event) -> None:
-        """Send `worker_ready`, `heartbeat_sent` and `worker_shutting_down` when they are due."""
         heartbeat_at = 0.0
         while True:
             if not draining.is_set():
@@ -235,7 +233,7 @@ class ManagedController(Controller):
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
         for name, used in (("worker_concurrency", self.concurrency), ("worker_pool", "prefork")):
             configured = self.app.conf[name] or used
-            if str(configured) != str(used):  # A setting from the environment is a string.
+            if str(configured) != str(used):
                 _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
@@ -273,7 +271,7 @@ def connections_around_task() -> Iterator[None]:
 
 
 def close_idle_connections() -> None:
-    """Celery's worker closes its connections whatever CONN_MAX_AGE says, and Orbit's follows that setting."""
+    """`celery worker` closes its connections whatever CONN_MAX_AGE says, and `manage.py orbit` follows that setting."""
     if this_worker().has_celery_defaults:
         release_connections()
     else:

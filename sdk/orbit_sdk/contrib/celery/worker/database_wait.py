@@ -35,14 +35,14 @@ _MISCONFIGURED = re.compile(r"does not exist|pg_hba\.conf|no password supplied|p
 
 
 class DatabaseWait:
-    """Repeats the steps of one start while a database is down. They share the retries that Celery's settings allow."""
+    """All steps of one start share the retries that Celery's settings allow."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._retries = 0
 
     def until_connected(self) -> None:
-        """Wait for the outbox's database. An error is only logged, and left for the step that needs the database."""
+        """An error is only logged, and left for the step that needs the database."""
         try:
             self.retrying(_connect)
         except DatabaseError as error:

@@ -1,6 +1,7 @@
 """Runs one attempt of a Celery task, and turns its ending into what the worker reports to Orbit.
 
-The attempt first records itself in the delivery, so that no earlier attempt can store an outcome.
+The attempt first records itself in the delivery, so that no earlier attempt can store an outcome. Raising `Suspended`
+makes Orbit run the task again later.
 """
 
 import time
@@ -34,7 +35,7 @@ from orbit_sdk.worker.outcomes import Fail, Suspended
 
 
 def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) -> object:
-    """Run the message in `payload`. If an earlier attempt has stored its ending, only report that."""
+    """If an earlier attempt has stored its ending, only report that."""
     with _waiting_out_errors(ctx):
         try:
             delivery = _claim(task, ctx, payload)
@@ -67,7 +68,7 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
 
 
 def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
-    """Give the payload's delivery to this attempt unless it has ended, and return it. A replay reopens it first."""
+    """Give the payload's delivery to this attempt, unless it has ended. A replay reopens it first."""
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
@@ -124,7 +125,7 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
-    """Return whether a revoke or a purge applies. Neither does to a replay that was made later."""
+    """A revoke or a purge does not apply to a replay that was made later."""
     revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
     if revoked_at is None:
         return False

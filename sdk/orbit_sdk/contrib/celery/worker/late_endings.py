@@ -47,8 +47,7 @@ def is_plain(task: Task) -> bool:
 def outlives_lease(task: Task, ctx: Context) -> bool:
     """Return whether this attempt may go on without its lease.
 
-    The call's own flags count too. Orbit repeats a call by the options that it was sent with, and a deploy may have
-    changed the task's options since.
+    The call's own flags count too, because a deploy may have changed the task's options since it was sent.
     """
     # Once the lease is lost, Orbit may run a `repeatable` call again. It may also give the key of an `exclusive` call
     # to another task, which must not run alongside it.
@@ -134,8 +133,8 @@ def loss_report(
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     may_repeat = is_safe or (options.atomic and options.retry is None)
     repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
-    # A statement or a request of the killed child may still be running elsewhere, so it gets as long as a lost lease
-    # would give it. A wait would free the key of an `exclusive` task meanwhile.
+    # The killed child's last statement or request may still be running elsewhere, so the task waits as long as a lease.
+    # An `exclusive` task cannot wait, because that would free its key.
     if was_running and repeats_after_shutdown and not ctx.task.exclusive:
         _requeue(ctx)
         ctx.log.warning("%s; trying again in %d s", message, attempt.lease_seconds)

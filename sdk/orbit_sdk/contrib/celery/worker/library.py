@@ -1,8 +1,7 @@
 """Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name.
 
-With some result backends, the task `chord_unlock`, the *poll*, retries itself until a chord's members have ended.
-Between two of its runs, nothing is due, and the worker would see no work left. So a `--burst` worker waits for the next
-run.
+With some result backends, the task `chord_unlock`, the *poll*, retries itself until a chord's members have ended. A
+`--burst` worker exits when nothing is due, so it must wait for the poll's next run.
 """
 
 import logging
@@ -37,7 +36,7 @@ from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
 
-# Celery polls every second, unless the caller asks for a delay.
+# A poll that is due within this time is awaited. Celery usually polls every second.
 DUE_SECONDS_MAX = 3.0
 WAIT_SECONDS_MAX = 10.0  # The whole wait is limited, because a poll's queue may be paused or have no worker.
 PAUSE_SECONDS = 0.1
@@ -120,7 +119,7 @@ class CeleryTasks:
         Synchronizer(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
-        """Return the queues of tasks that have begun and wait, such as rate-limited ones, which are not READY."""
+        """Return the queues of due tasks that have had an attempt, such as rate-limited ones. They are not READY."""
         started_rows = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
         queue_ids = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
         for task_id in started_rows.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
@@ -136,7 +135,7 @@ class CeleryTasks:
 
 
 def wait_for_chord_poll(client: OrbitClient) -> None:
-    """Wait for one more run of each poll that is due soon. Its end may depend on members that are not due."""
+    """Wait for only one more run of each poll, because its chord may have members that are not due."""
     ends_at = time.monotonic() + WAIT_SECONDS_MAX
     for poll in list(_due_soon(client)):
         while time.monotonic() < ends_at and not _has_run_since(poll, client.get_task(poll.task_id)):

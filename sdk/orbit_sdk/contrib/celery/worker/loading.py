@@ -2,9 +2,6 @@
 
 A forked child inherits the loaded project, and needs only `set_up`. A spawned child is a new program, and imports this
 module before Django is set up, so modules that need models are imported inside functions.
-
-Context variables pass from one task of a thread to the next, as in Celery, and Django keeps its caches in one. Orbit
-runs each attempt in a context of its own, so a task's variables would otherwise end with it.
 """
 
 import logging
@@ -109,7 +106,10 @@ def load_in_child(name: str) -> HandlerFunction:
 
 
 def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> object:
-    """Under `celery worker`, restore the previous task's variables. Orbit's own end with their attempt."""
+    """Carry context variables, except Orbit's own, from one task of a thread to the next, as Celery does.
+
+    Django keeps its caches in one. Orbit runs each attempt in a new context, which would drop them.
+    """
     is_celery_worker = this_worker().has_celery_defaults
     if not is_celery_worker:
         return run(ctx, payload)

@@ -32,13 +32,14 @@ RESULTS_PER_TRANSACTION = 50
 def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
     """End the waiting deliveries of these outbox entries as REVOKED. Errors of the result backend pass through.
 
-    A delivery whose `check_at` is no longer `claim` is skipped, because something else has happened to its task.
+    The synchronizer has *claimed* them by setting `check_at` to `claim`. One with another value is skipped, because
+    something else has happened to its task.
     """
     _Batch(app, client, entry_ids, claim).settle()
 
 
 class _Batch:
-    """The outbox entries of the canceled tasks. Its dictionaries are keyed by the reference of each delivery."""
+    """The dictionaries are keyed by each delivery's reference."""
 
     def __init__(self, app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
         self._app = app

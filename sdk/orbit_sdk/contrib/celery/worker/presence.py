@@ -1,4 +1,8 @@
-"""Lists a worker in the project's database, where `control.ping()` and `inspect()` find it."""
+"""Lists a worker in the project's database, where `control.ping()` and `inspect()` find it.
+
+Hooks run after a task has ended, and occupy its slot. The row therefore lists the tasks whose hooks are slow, so that
+`inspect().active()` shows why the worker is busy.
+"""
 
 import json
 import logging
@@ -34,8 +38,8 @@ class Presence:
         self._worker = worker
         self._client = client
         self._name = this_worker().name
-        self._queue_names: dict[str, str] = {}  # by queue ID
-        # For each task with a slow hook, this maps the reference to the start time and the process ID.
+        self._queue_names: dict[str, str] = {}
+        # the start time and the process ID, by reference
         self._in_hooks: dict[str, tuple[float, int]] = {}
         self._recorded_at = -math.inf
         self._started_at = time.time()
@@ -67,7 +71,10 @@ class Presence:
             _log.warning("control.ping() does not list this worker yet: %s", error)
 
     def _record(self) -> None:
-        """On SQLite, heartbeats go to a file. Readers skip a row with an old `seen_at`, so it gets a future one."""
+        """On SQLite, heartbeats go to a file, because a write can make the project's own transactions fail.
+
+        Readers skip a row with an old `seen_at`, so it gets a future one.
+        """
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
             self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}
         description = {

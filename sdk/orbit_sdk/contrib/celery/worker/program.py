@@ -98,7 +98,6 @@ class Worker(Controller):
         return self.pool_name == "prefork"
 
     def start(self) -> None:
-        """After SIGHUP, restart the program, as Celery does."""
         with _exiting_on_errors(self.log_file):
             _Service(self).run()
         self.exitcode = self.shutdown.exitcode
@@ -147,7 +146,7 @@ class Worker(Controller):
                 yield f"--without-{name} has no effect, as workers exchange no events"
 
     def start_processes(self, stack: ExitStack) -> None:
-        """Also fork the scheduler for `--beat`. Without children, prepare this process to run tasks."""
+        """Without children, this process runs the tasks itself."""
         super().start_processes(stack)
         if self.options.get("beat"):
             close_before_fork()
@@ -231,7 +230,7 @@ class _Service(orbit.Command):
 
     @contextmanager
     def run_node(self, options: dict[str, Any]) -> Iterator[None]:
-        """The server can have a database of its own, so its start is repeated while that is down."""
+        """The server can have a database of its own, so wait for that too."""
         new_node = partial(
             production_node,
             options["backend"],
@@ -279,7 +278,7 @@ class _Service(orbit.Command):
 
 
 def _run_checks(log_file: LogFile) -> None:
-    """Run Django's system checks and print Orbit's messages. Raises ConfigError if one of those is an error.
+    """Raise ConfigError if one of Orbit's system checks reports an error.
 
     As in Celery, the checks load the project, and the project's own errors do not stop the worker.
     """

@@ -24,8 +24,8 @@ SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
 WAIT_SECONDS_MAX = 3600.0
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
 CLOCK_SKEW_SECONDS_MAX = 30.0  # how far the clock of the worker that stored `next_start` may be ahead
-# Each check moves waiting calls to the starts of the next 15 seconds (the server's HORIZON_US). This pause is shorter,
-# so that no start is left unused.
+# Each check makes Orbit reschedule waiting calls for the next 15 seconds. This pause is shorter, so that no start is
+# left unused.
 CHECK_SECONDS = 10.0
 # The pause after a check that has moved many calls, because more probably remain.
 CATCH_UP_SECONDS = 1.0
@@ -85,7 +85,7 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
 
 
 def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) -> int:
-    """Ask Orbit to move the task's waiting calls up to the next free starts. Return how many it has moved."""
+    """Ask Orbit to move waiting calls to the next free starts, and return how many moved."""
     interval, now = _interval(task), time.time()
     start = _next_start(limit, interval, now)
     if 0 <= now - limit.next_start < LATE_SECONDS_MAX:  # A call is probably about to take this start, so skip it.

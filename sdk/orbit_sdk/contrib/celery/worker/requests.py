@@ -31,11 +31,11 @@ _request_log = logging.getLogger("celery.worker.request")
 
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
-    """Build the request. Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
+    """Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
     kombu_message = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
         request = Request(kombu_message, app=task.app, task=task, hostname=this_worker().hostname)
-        # The body of a Celery message is (args, kwargs, canvas). The canvas has the chain, chord and callbacks.
+        # The body's third item has the chain, chord and callbacks.
         request.request_dict.update(kombu_message.payload[2] or {}, is_eager=False)
     except Exception as error:  # A serializer can raise anything.
         raise Fail(type(error).__name__, f"the message cannot be read: {text_of(error)}") from error
@@ -50,7 +50,7 @@ def request_without_body(task: Task, message: Message) -> Request:
 
 
 def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
-    """Drop what an earlier success has sent, and the chord that has counted an earlier ending.
+    """Keep a replay from sending the chain and callbacks again, and from being counted twice by its chord.
 
     If the chord's member is a chain, a failure has been counted for its later steps too.
     """
@@ -152,7 +152,6 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
 
 
 def log_received(request: Request) -> None:
-    """Log the receipt in Celery's format, which the project may have replaced."""
     if _strategy_log.isEnabledFor(logging.INFO):
         arguments = {"args": request.argsrepr, "kwargs": request.kwargsrepr}
         data = {"id": request.id, "name": request.name, "eta": request.eta, **arguments}
@@ -168,7 +167,6 @@ def log_hard_limit(seconds: float, name: str, celery_id: str) -> None:
 
 
 def log_failure_outside_tracer(request: Request, error: Exception) -> None:
-    """Log a failure that Celery's tracer has not logged, such as a hard time limit or a lost worker."""
     data = {"id": request.id, "name": request.name}
     _request_log.error("Task handler raised error: %r", error, exc_info=error, extra={"data": data})
 

@@ -28,7 +28,7 @@ IGNORED = {_MARK: "ignored"}
 
 
 def stored(request: Request, value: object) -> Any:
-    """Return a note if the result is too large or cannot be serialized. That must not fail a task that has worked."""
+    """A result that Orbit cannot keep becomes a note, because it must not fail a task that has worked."""
     # A later task needs the value as its argument, even if the result is ignored.
     has_successor = any(request.request_dict.get(name) for name in ("chain", "callbacks", "chord"))
     if value is None or (internals.ignores_result(request) and not has_successor):

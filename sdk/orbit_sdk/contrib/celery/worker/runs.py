@@ -35,8 +35,6 @@ CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
 
 
 class Run(Trace):
-    """An attempt's pass through Celery's tracer."""
-
     def __init__(self, ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> None:
         super().__init__(request, delivery)
         self._ctx = ctx
@@ -63,7 +61,7 @@ class Run(Trace):
         return ending
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """Store STARTED or RETRY. A failure is only logged, because nothing depends on them."""
+        """A failure to store STARTED or RETRY is only logged, because nothing depends on them."""
         connection = connections[entries.database()]
         try:
             # A savepoint keeps a failure from breaking the task's transaction.
@@ -135,7 +133,7 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """Write the commit, with retries. If they fail, the synchronizer later passes the outcome on to Celery."""
+        """If all tries fail, the synchronizer later passes the outcome on to Celery."""
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]

@@ -64,8 +64,6 @@ class NextCheck(enum.Enum):
 
 
 class Settlement:
-    """One comparison of a delivery with its task, and the changes that make them agree."""
-
     def __init__(self, app: celery.Celery, client: OrbitClient, delivery: Delivery) -> None:
         self._app = app
         self._client = client
@@ -253,9 +251,8 @@ class _KnownSuccess(Trace):
     def _write(self, commit: Commit) -> bool:
         """Write the commit, and keep any error for `tell` to raise, so that the synchronizer tries again later.
 
-        The task has succeeded. So a FAILURE ending means that the tracer itself has failed, for example in sending a
-        callback, and that is kept as an error too. Only the failure NOT_KEPT is written. It means that Orbit does not
-        have the result, which was too large or could not be serialized, and another try would not change that.
+        The task has succeeded, so a FAILURE means that the tracer itself has failed, for example in sending a callback.
+        Only NOT_KEPT is written: Orbit does not have the result, and another try would not change that.
         """
         ending = commit.ending
         try:
@@ -268,10 +265,7 @@ class _KnownSuccess(Trace):
 
 
 def _is_restored(task: Task) -> bool:
-    """Return whether a restore has made the task UNKNOWN.
-
-    Its delivery may then be from the backup too, and know nothing of later runs.
-    """
+    """After a restore, the delivery may be from the backup too, and know nothing of later runs."""
     return task.error is not None and task.error.code == "RESTORED"
 
 

@@ -53,10 +53,10 @@ class Stops:
             self._worker.drain()
 
     def _stop_cold(self, name: str) -> None:
-        """Begin a cold stop, or end the running tasks at once if a cold stop has already begun.
+        """A second request ends the running tasks at once.
 
-        Only the prefork pool runs tasks in child processes, which can be killed. With any other pool, the first request
-        only drains the worker, and the second ends the whole process.
+        Only the prefork pool has children, which can be killed. With any other, the first request only drains the
+        worker, and the second ends the whole process.
         """
         controller = self._controller
         is_repeated = controller.shutdown.how == "Cold"

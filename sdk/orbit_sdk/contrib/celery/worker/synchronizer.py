@@ -65,7 +65,7 @@ _PAUSES = {
 
 
 class Synchronizer:
-    """Runs the rounds. A lease lets one worker at a time do so, but it is safe if several do."""
+    """A lease on this job lets one worker at a time run the rounds, but it is safe if several do."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app
@@ -252,7 +252,6 @@ def _outbox() -> QuerySet[OutboxEntry]:
 
 def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
     """Schedule the next checks of a batch: after retention for the settled deliveries, and now for the others."""
-    # An ending that was read meanwhile has reset `check_at`, and that urgent check must stay.
     claimed = [delivery for delivery in locked if delivery.check_at == claimed_until]
     settled = [delivery for delivery in claimed if _is_settled(delivery)]
     unsettled = [delivery for delivery in claimed if not _is_settled(delivery)]
@@ -262,5 +261,5 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """Return whether no more checks are needed. A sensitive message is deleted once Orbit has erased the payload."""
+    """A sensitive message needs more checks, to delete it once Orbit has erased the payload."""
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

@@ -1,8 +1,7 @@
 """Enforces time limits and `revoke(terminate=True)` from the worker, so that a task that holds the GIL stops too.
 
-The child that runs a task sends an `_Overseer` to its worker, which calls it several times a second. The overseer
-signals the child when a limit has passed or the task is revoked. SIGUSR1 raises SoftTimeLimitExceeded in the task, and
-SIGUSR2 raises `Terminated`, shortly before the worker kills the process.
+The overseer signals the child when a limit has passed or the task is revoked. SIGUSR1 raises SoftTimeLimitExceeded in
+the task, and SIGUSR2 raises `Terminated`, shortly before the worker kills the process.
 """
 
 import math
@@ -85,7 +84,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
 
 @dataclass
 class _Overseer:
-    """Watches one task from the worker's process. The fields that end in `_at` are monotonic times."""
+    """The fields that end in `_at` are monotonic times."""
 
     celery_id: str
     tenant: str | None
@@ -100,7 +99,7 @@ class _Overseer:
     kill_at: float = math.inf
 
     def __call__(self, ctx: Context, pid: int) -> Report | None:
-        """Signal the child if a limit or a revoke requires it. Return a report once the child is to be killed."""
+        """Return a report once the child is to be killed."""
         now = time.monotonic()
         if self.report is None and now >= self.hard_at:
             message = f"the task exceeded its time limit of {self.hard_seconds:g} s"

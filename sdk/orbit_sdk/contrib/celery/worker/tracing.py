@@ -54,8 +54,6 @@ class _Phase(enum.Enum):
 
 
 class Trace(abc.ABC):
-    """One pass through the tracer."""
-
     def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
         self._delivery = delivery
@@ -154,7 +152,7 @@ class Trace(abc.ABC):
             apply_chord(*args, **kwargs)
 
     def _is_own(self, outgoing: Outgoing) -> bool:
-        """Return whether the message is the task's retry or replacement. All messages of `chord_unlock` count too."""
+        """Whether the message is the task's retry or replacement, or comes from `chord_unlock`."""
         request, message = self._request, outgoing.message
         # `replace()` sends its tasks with a nesting level that is one higher than the current task's.
         is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
@@ -170,7 +168,7 @@ class Trace(abc.ABC):
         return result
 
     def _intercept_ending(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
-        """Intercept one of the backend's `mark_as_…` methods, and commit the ending that the call stands for.
+        """Commit the ending that a call of the backend's `mark_as_…` stands for.
 
         Calls by the task's function, by the commit itself or about another task pass through.
         """
@@ -251,7 +249,7 @@ class Trace(abc.ABC):
 
 
 def _store_nothing() -> None:
-    """Take the place of `store` for an ending that leaves Celery's result as it is."""
+    """Leave Celery's result as it is."""
 
 
 def _cause_of(retry: Retry) -> Fail:

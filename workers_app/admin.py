@@ -41,7 +41,6 @@ OWNED_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
 QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
-# What each close code means for an operator, and whether it needs attention.
 _CLOSURES: Final[dict[int, tuple[str, Any]]] = {
     CloseCode.NORMAL: ("info", _("The worker had finished its tasks and asked to stop.")),
     CloseCode.NODE_RESTARTS: ("info", _("The node restarted, or an operator drained the worker.")),
@@ -316,7 +315,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         queues = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
         # The queue and state let the query use the claim index.
         owned = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id)
-        owned_ids = sorted(owned.values_list("pk", flat=True))  # at most the worker's capacity
+        owned_ids = sorted(owned.values_list("pk", flat=True))
         first_tasks = Task.objects.filter(pk__in=owned_ids[:OWNED_SHOWN_MAX]).order_by("pk").prefetch_related("handler")
         return {
             "heading": target.worker_name,

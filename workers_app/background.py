@@ -20,7 +20,7 @@ class Background:
 
 
 async def logging_errors(work: Awaitable[object], name: str) -> None:
-    """Awaits work and logs its errors. Use it for work that is retried later, or that lease expiry recovers."""
+    """Use this for work that is retried later, or that lease expiry recovers."""
     try:
         await work
     except Exception as error:

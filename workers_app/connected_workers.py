@@ -127,7 +127,7 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
 
 def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:
     if queue.unfinished > statistics.LONG_QUEUE:
-        # `DISTINCT` would read every task. This takes one seek for each (lane, handler, tier) instead.
+        # `DISTINCT` would read every task. This takes one index lookup for each (lane, handler, tier) instead.
         groups = ready_groups(tx, queue.pk)
         return sorted({handler_ref for lane, handler_ref, _tier in groups if lane in (Lane.OPEN, Lane.KEYED)})
     rows = tx.rows(

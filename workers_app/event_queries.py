@@ -1,4 +1,4 @@
-"""Reads the newest events: all of them, or only those of a server's `Interest`.
+"""Reads the newest task events: all of them, or only those of a server's `Interest`.
 
 A hint needs three *details* that an event's row lacks: the application, the handler and the resource key. They cost
 subqueries, so they are read only when necessary.
@@ -29,7 +29,7 @@ _WITH_DETAILS = f"{_COLUMNS}, {_APPLICATION} AS application_id, {_HANDLER} AS ha
 # `NULLIF(0, 0)` is an integer NULL. A plain one would count as text in the UNION.
 _NO_DETAILS = f"{_COLUMNS}, '', NULLIF(0, 0), NULLIF(0, 0)"
 _STOPS_ATTEMPT = "(e.type = 'CANCEL_REQUESTED' OR e.state IN ('CANCELED', 'EXPIRED'))"
-# If none exists, the database can skip the subquery for each event.
+# If no resource key or sequence exists, the database can skip the subquery for each event.
 _KEYS_EXIST = (
     "((SELECT MAX(resource_ref) FROM orbit_resource_key) IS NOT NULL"
     " OR (SELECT MAX(sequence_id) FROM orbit_sequence) IS NOT NULL)"
@@ -105,7 +105,7 @@ def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
 
 
 def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condition: str) -> Query:
-    """Selects by the index of tasks, so other tasks' events cost nothing, and count towards no limit."""
+    """Uses the index by task, so that other tasks' events cost nothing and count towards no limit."""
     hint = tx.dialect.force_index("event_of_task")
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
     if hint:

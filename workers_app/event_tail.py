@@ -34,7 +34,7 @@ class EventTail:
         self._load = load
         self._after: str | None = None  # the newest event id that was read
         self._needs_details = False
-        self._seen: OrderedDict[str, None] = OrderedDict()  # Reads overlap.
+        self._seen: OrderedDict[str, None] = OrderedDict()  # Reads overlap, so this filters out repeats.
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def record_local(self, hint: Hint) -> None:
@@ -66,7 +66,7 @@ class EventTail:
         return window.events
 
     def _window(self, tx: Tx, after: str, interest: Interest | None) -> Window:
-        """Reads the events. Only those of other processes need details, so a read that finds one may be repeated."""
+        """Only other processes' events need details, so a read without details is repeated if it finds one."""
         if interest is not None and sum(map(len, interest)) <= INTEREST_IDS_MAX:
             return read_matching(tx, after, interest)
         has_details = self._needs_details

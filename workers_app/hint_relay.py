@@ -42,7 +42,7 @@ class HintRelay:
                 subscriber(hint)
 
     def _take(self, hint: Hint) -> None:
-        """Queues a hint. Runs in the publishing thread."""
+        """Runs in the publishing thread."""
         loop = self._loop
         self._pending.append(hint)
         if loop is not None and not self._is_waking and not loop.is_closed():

@@ -1,8 +1,11 @@
-"""Manages the workers that are connected to one server, with three timers:
+"""Manages a server's worker connections, its dispatcher and its thread pools, with three timers:
 
 - `_tick`: leases, deadlines and timeouts that have passed, and other servers' events;
 - `_watch`: sessions that were taken over, invalid credentials, paused queues and due inquiries;
 - `_scan`: room for urgent tasks, and work in the queues that no claim has tried in this cycle.
+
+An idle server is *quiet*: it ticks rarely, and PostgreSQL's notifications wake it (`PollPace`). An inquiry is
+*undeclared*, and is closed, if workers run its handler but none can answer it.
 """
 
 import asyncio
@@ -102,8 +105,6 @@ class WorkersHub:
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
             telemetry.register_pool(pool)
 
-    # -- The server's start and stop
-
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
         self._stop_granting_claims = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
@@ -148,8 +149,6 @@ class WorkersHub:
         self.commit_queues.close(wait_seconds=0.5)
         self.claim_pool.close(wait_seconds=0.5)
         self.watch_pool.close(wait_seconds=0.1)
-
-    # -- Connections
 
     def make_room_for(self, application_id: str) -> bool:
         """Returns whether the application may open another connection. On a full server, this may close a connection of
@@ -214,8 +213,6 @@ class WorkersHub:
             running[session.offers.claimant.application_id] += session.owned.running
         return running
 
-    # -- Hints
-
     def _on_local_hint(self, hint: Hint) -> None:
         self._tail.record_local(hint)
         if hint.kind is HintKind.CAME_DUE:
@@ -239,7 +236,8 @@ class WorkersHub:
             self.dispatcher.hint(hint)
             if hint.kind is HintKind.WORK_ADDED:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
-            elif hint.kind is HintKind.LIMITS_CHANGED:  # It may be a pause, which their starts have already passed.
+            # The change may be a pause, and withheld tasks are already past the claim's check for one.
+            elif hint.kind is HintKind.LIMITS_CHANGED:
                 for session in self._in_namespace(hint.namespace_id):
                     session.offers.withdraw_withheld(hint.queue_id)
 
@@ -257,8 +255,6 @@ class WorkersHub:
             if attempt is not None and (hint.attempt_id in ("", attempt.attempt_id)):
                 owners.append((session, attempt.attempt_id))
         return owners
-
-    # -- Timers
 
     async def _keep_ticking(self) -> None:
         while True:
@@ -316,7 +312,8 @@ class WorkersHub:
 
     def _queues_to_skip(self) -> set[str]:
         if index_bookmarks.current() is not None:
-            # Claims would miss a new task that sorts before a bookmark, unless its hint moves the bookmark back.
+            # A claim begins its index scan at a *bookmark*. It would miss a new task before that, unless the task's
+            # hint moves the bookmark back.
             return set()
         skipped = self.dispatcher.backlogged_queues()
         for session in self._sessions():
@@ -358,7 +355,8 @@ class WorkersHub:
         self._watch_count += 1
         # A check runs once a second.
         mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
-        # If no worker answers inquiries, they only need closing, for which every few checks are enough.
+        # Due inquiries are read on every check if a worker can answer them. Otherwise they can only be closed, which is
+        # not urgent.
         looks_for_inquiries = (
             mark_seen or self._just_closed_inquiries or any(session.inquiries.is_enabled for session in sessions)
         )

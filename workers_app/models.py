@@ -1,4 +1,4 @@
-"""The model of a worker's session. Its attempts are recorded in the task rows."""
+"""A worker's attempts are not recorded in its session, but in the task rows."""
 
 from typing import Final, NamedTuple
 

@@ -87,7 +87,7 @@ class PollPace:
             timer.hurry()
 
     def note_events(self) -> None:
-        """Records that a poll has found events. If they were unannounced, their writer's next will be too."""
+        """Records that a poll has found events. If no notification announced them, their writer probably sends none."""
         # A notification would have made `must_poll` true.
         if not self.must_poll and monotonic() - self._announced_at > OWN_SECONDS:
             self._unannounced_at = monotonic()
@@ -99,7 +99,9 @@ class PollTimer:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
-        """Waits for `quiet_seconds` if given, or else for `seconds`. `resume` changes to the latter wait."""
+        """Waits for `seconds`. With `quiet_seconds`, it waits that long instead, unless `resume` restores the normal
+        wait.
+        """
         self._resumed.clear()
         needs_normal_wait = True
         if quiet_seconds is not None and not self._hurried.is_set():

@@ -40,7 +40,7 @@ class WatchReport:
 def watch(
     connected: Sequence[Connected], *, reserved_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
-    """Checks all connections at once. `mark_seen` also writes their heartbeats."""
+    """`mark_seen` also writes the sessions' heartbeats."""
     with reading() as tx:
         principals, rows = _read_by_credential(tx, connected)
         now_us = tx.now_us
@@ -107,7 +107,7 @@ def _revive_and_find_taken_over(connected: Sequence[Connected], rows: Sequence[_
     taken_over = set()
     for connection in connected:
         owner = owners.get(connection.claimant.session_id, "")  # "" if the session was deleted
-        # Its heartbeats had stopped, as happens while this server cannot reach the database.
+        # `prune` marked the session as disconnected, because this server could not write its heartbeats.
         if owner is None:
             _revive(connection)
         elif owner != connection.connection_id:
@@ -138,7 +138,7 @@ def _paused_among(queue_ids: Collection[str]) -> frozenset[str]:
 
 
 def _mark_seen(session_ids: Sequence[str], now_us: int) -> None:
-    """Writes the heartbeats. A locked row is skipped, so that it does not delay the check for all applications."""
+    """A locked row is skipped, so that it does not delay the check for all applications."""
 
     def run(tx: Tx) -> None:
         owned = WorkerSession.objects.filter(pk__in=session_ids, connection_id__isnull=False)

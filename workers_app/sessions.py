@@ -98,7 +98,7 @@ def _queue_ids(principal: Principal, names_or_ids: Sequence[str]) -> tuple[str, 
 
 
 def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
-    """Returns the worker's handlers by `handler_ref`, of which tasks with recorded steps have their own.
+    """Returns the worker's handlers by `handler_ref`. A handler has a second one for its tasks with recorded steps.
 
     Missing rows are created now, so that the worker can claim a handler's first task.
     """
@@ -111,7 +111,7 @@ def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]
 
 
 def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
-    """Checks the queues. Deleted ones are allowed, so that a worker that reconnects keeps serving the others."""
+    """Deleted queues are allowed, so that a worker that reconnects keeps serving the others."""
     principal.require(Action.WORKERS_CONSUME)
     in_namespace = Queue.objects.filter(pk__in=queue_ids, namespace_id=principal.namespace_id)
     known = set(in_namespace.values_list("pk", flat=True))
@@ -144,7 +144,7 @@ def close_session(
         if unstarted and not closed_rows:
             resumed_session = session.select_for_update().first()
             if resumed_session is not None:
-                # The old connection's server claims for it until it detects the takeover, up to a second later.
+                # This server may have claimed more until it noticed the takeover. Those tasks are not in the `welcome`.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed_session.connected_at))
                 to_release = [ref for ref in unstarted if ref.unsent or ref.attempt_id >= first_id_after_resume]
         if to_release:
@@ -168,8 +168,6 @@ def _store_closure(tx: Tx, session: QuerySet[WorkerSession], closure: Closure) -
 
 
 def prune() -> int:
-    """Deletes a batch of sessions that disconnected long ago. Attempts keep their session ids."""
-
     def run(tx: Tx) -> int:
         without_heartbeat = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)
         without_heartbeat.filter(connection_id__isnull=False).update(connection_id=None, disconnected_at=F("seen_at"))

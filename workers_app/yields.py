@@ -20,7 +20,7 @@ from workers_app.protocol.server_messages import RevokeReason
 
 
 class Yields:
-    """Runs the checks, one per session at a time."""
+    """A *check* looks for waiting tasks that should replace a session's reservations. A session has one at a time."""
 
     def __init__(self, *, dispatcher: Dispatcher, pool: BoundedPool, load: Load = UNLOADED) -> None:
         self._load = load
@@ -31,7 +31,7 @@ class Yields:
         self._check_again: set[Session] = set()
 
     def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
-        """Checks the sessions that could run the new task. A `handler_ref` of 0 means that its handler is unknown."""
+        """A `handler_ref` of 0 means that the new task's handler is unknown."""
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:

@@ -1,7 +1,10 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-To save a commit, a claim can be lent to the transaction that finishes the worker's attempts, or to one that accepts a
-task for an idle worker. Only the claim itself runs in a thread.
+A claim normally runs in the claim pool. To save a commit, it can instead be lent to the transaction that finishes the
+worker's attempts (`combined_claim`), or to one that accepts a task for an idle worker (`claim_for_new_work`). All three
+go through `_begin`. Only the claim's transaction runs in a thread.
+
+The dispatcher also turns hints into announcements, and tells the event tail which events it needs.
 """
 
 import asyncio
@@ -66,8 +69,6 @@ class Dispatcher:
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_dispatch_scheduled = False
 
-    # -- Connections
-
     def register(self, connection: WorkerConnection, claimant: Claimant) -> None:
         spreading = Spreading(claimant, self._peers, self._patience_seconds)
         self._registrations[connection.connection_id] = Registration(connection, claimant, spreading)
@@ -87,7 +88,6 @@ class Dispatcher:
         self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
-        """Records that the connection can take `capacity` more tasks, at most `urgent_capacity` of them urgent."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return
@@ -114,10 +114,8 @@ class Dispatcher:
             self._dispatch_soon()
         else:
             registration.silent_filter = None
-            # No hints reach a silent worker, so it may have missed work.
+            # Announcements skip a silent worker, so it may have missed work.
             self.work_found(registration.claimant.queue_ids)
-
-    # -- Learning of work
 
     def hint(self, hint: Hint) -> None:
         if hint.kind is HintKind.WORK_ADDED:
@@ -169,8 +167,6 @@ class Dispatcher:
             limited_applications=self._last_claims.limited_applications & application_ids,
         )
 
-    # -- Claims in the claim pool
-
     def _dispatch_soon(self) -> None:
         if not self._is_dispatch_scheduled:
             self._is_dispatch_scheduled = True
@@ -181,7 +177,7 @@ class Dispatcher:
         now = time.monotonic()
         wake_up_at = self._scheduler.next_wake_up(now)
         is_claim_due = wake_up_at is not None and wake_up_at <= now
-        # Counting the running attempts walks over all connections.
+        # Counting the running attempts is costly, because it walks over all connections.
         running_attempts = self._running_attempts() if is_claim_due else {}
         for turn in self._scheduler.take_turns(now, running_attempts):
             self._begin(turn, self._run_in_pool)
@@ -249,8 +245,6 @@ class Dispatcher:
         request = self._begin(turn, run=lambda request: outcome, ended=ended)
         return request, outcome
 
-    # -- The course of every claim
-
     def _begin(
         self, turn: ClaimTurn, run: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]], *, ended: int = 0
     ) -> ClaimRequest:
@@ -268,7 +262,7 @@ class Dispatcher:
         return in_order
 
     def _throttle(self, application_id: str) -> None:
-        """Gives the application no further turn until the throttle admits it.
+        """Gives the application no further turn until the throttle, which slows tenants in an overload, admits it.
 
         The claim that has just begun is not delayed, because it counts towards the server's limit of running claims.
         """
@@ -310,7 +304,7 @@ class Dispatcher:
             connection.deliver(offers)  # A connection that has closed releases them.
 
     def _report_to_scheduler(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        # Keep the queues from being suspended.
+        # A claim that stopped early must not suspend its waitlist.
         if outcome.may_have_more:
             for queue_id in turn.queue_ids:
                 self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
@@ -338,8 +332,6 @@ class Dispatcher:
         # The queues of a turn share one waitlist, so work in the first resumes them all.
         asyncio.get_running_loop().call_later(seconds, self.work_found, turn.queue_ids[:1])
 
-    # -- The server
-
     def measure(self) -> None:
         occupancy = self._scheduler.occupancy
         telemetry.CLAIM_REQUESTS.labels(standing="waiting").set(occupancy.waiting)
@@ -361,7 +353,9 @@ class Dispatcher:
 async def _undoing_stray_starts(
     claim: Awaitable[ClaimOutcome | None], request: ClaimRequest, connection: WorkerConnection
 ) -> ClaimOutcome | None:
-    """Awaits a claim, and has the connection release the unsafe starts that may have committed without an offer."""
+    """Awaits a claim. If it failed, its unsafe starts may still have committed. The connection releases those without
+    an offer, or they would become UNKNOWN.
+    """
     outcome = None
     try:
         outcome = await claim

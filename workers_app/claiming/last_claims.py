@@ -16,14 +16,13 @@ class LastClaims:
     def __init__(self, scheduler: ClaimScheduler) -> None:
         self._scheduler = scheduler
         self.backlogged_queues: set[str] = set()
-        # The claim asked for more tasks than there were, so a worker may be idle.
+        # A queue is *backlogged* if its last claim was full, *exhausted* if that ran out of tasks, and *limited* if a
+        # limit may have stopped it.
         self.exhausted_queues: set[str] = set()
         self.limited_queues: set[str] = set()
         self.limited_applications: set[str] = set()
         self._queues_needing_free_slot: set[str] = set()
         self._queues_left_to_others: set[str] = set()
-
-    # -- What claims have found
 
     def record(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
         is_full = len(outcome.offers) == turn.limit
@@ -49,8 +48,6 @@ class LastClaims:
     def record_failure(self, turn: ClaimTurn) -> None:
         """Forgets the queues' backlog, so that the server reads their events again."""
         self.backlogged_queues.difference_update(turn.queue_ids)
-
-    # -- What has changed since
 
     def permit_freed(self, hint: Hint) -> None:
         if hint.queue_id in self.limited_queues:

@@ -20,7 +20,7 @@ class ClaimsForNewWork:
         self._loop = asyncio.get_running_loop()
 
     def __call__(self, queue_id: str, handler_ref: int) -> GrantedClaim | None:
-        # No worker can be waiting, so spare the event loop.
+        # Only a queue that has run out of tasks can have a waiting worker.
         if not self._dispatcher.has_run_out(queue_id):
             return None
         answer: Future[GrantedClaim | None] = Future()

@@ -1,4 +1,7 @@
-"""Limits a connection's speculative claims in each cycle. A claim that expects work is not limited."""
+"""Limits a connection's speculative claims in each cycle, so that idle workers do not poll constantly.
+
+A claim is exempt if work was announced or its connection's last claim was full, except under `Pacing.LITERAL`.
+"""
 
 from workers_app.claiming.rounds import Connection, Pacing, Waitlist
 
@@ -12,7 +15,7 @@ class Pacer:
         self._cycle_began: float | None = None
 
     def advance(self, now: float) -> bool:
-        """Moves on to the cycle that contains `now`, and returns whether that is a new one."""
+        """Returns whether a new cycle has begun."""
         if self._cycle_began is None:
             self._cycle_began = now
         cycles = int((now - self._cycle_began) // self._cycle_seconds)

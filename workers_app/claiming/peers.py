@@ -1,4 +1,4 @@
-"""Reads how busy a worker's peers are, on any server."""
+"""Reads how busy a worker's peers are, on any server, so that its share can be computed."""
 
 from collections import Counter
 from collections.abc import Collection, Sequence

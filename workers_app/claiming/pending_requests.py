@@ -18,7 +18,7 @@ class PendingRequests:
         self._waitlists = waitlists
         self._pacer = pacer
         self._pending_max = pending_max
-        self.pending: dict[Connection, None] = {}  # an ordered set, oldest first
+        self.pending: dict[Connection, None] = {}  # oldest first
         self.unqueued: OrderedDict[Connection, int] = OrderedDict()  # with the cycle in which it was unqueued
 
     def add(self, connection: Connection) -> None:

@@ -25,7 +25,7 @@ class WorkerConnection(Protocol):
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
-        """The fairness keys, each with its queue, whose latest task on this worker was too slow to prefetch more."""
+        """The fairness keys, each with its queue, whose tasks are too slow to prefetch."""
 
     @property
     def starter_for_claims(self) -> Starter | None:
@@ -38,10 +38,10 @@ class WorkerConnection(Protocol):
         """Allows the next claim to start tasks that are not safe to repeat, once `ended` attempts have finished."""
 
     def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
-        """Receives tasks that a claim may have started without offering them, which the connection must release."""
+        """Releases tasks that a claim may have started without offering them."""
 
     def deliver(self, offers: Sequence[Offer]) -> None:
-        """Receives committed reservations, which the connection must offer or release."""
+        """Offers or releases committed reservations."""
 
 
 @dataclass(slots=True)

@@ -24,10 +24,9 @@ QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 
 
 class WaitlistKey(NamedTuple):
-    """Identifies the connections that share an empty result.
+    """Identifies the connections for which one empty claim means that none would find a task.
 
-    That of a connection with no slot for urgent tasks says nothing about those, and a silent worker's claims pass over
-    tasks that others could take.
+    That depends on `takes_urgent` and `is_silent` too, because such claims pass over tasks that others could take.
     """
 
     namespace_id: str
@@ -95,7 +94,7 @@ class Connection:
         return self.last_claim_was_full and self.capacity_grew_since_claim
 
     def subtract_capacity(self, claimed: int) -> None:
-        """Reduces the request. The tasks are all assumed to be urgent, which is the safe guess."""
+        """Assumes that all the claimed tasks are urgent, which is the safe guess."""
         self.free_capacity = max(0, self.free_capacity - claimed)
         if self.urgent_capacity is not None:
             self.urgent_capacity = max(0, self.urgent_capacity - claimed)
@@ -124,7 +123,7 @@ class Waitlist:
     pacing: Pacing
     member_count: int = 0  # registered connections, waiting or not
     waiting: dict[Connection, int] = field(default_factory=dict)  # each with its ticket, oldest first
-    paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
+    paced: dict[Connection, int] = field(default_factory=dict)
     is_suspended: bool = False
     expects_work: bool = False
     # The work that was announced after its last claim began. That claim may have missed it.
@@ -257,7 +256,7 @@ class ApplicationRoundRobin:
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
-        """Returns whose turn it is. It requires `has_servable_request`."""
+        """Requires `has_servable_request`."""
 
         def precedence(application: Application) -> tuple[int, int, int]:
             return application.round, running_attempts.get(application.name, 0), application.last_served

@@ -78,8 +78,6 @@ class ClaimScheduler:
         self._turn_numbers = count(1)
         self._is_shut_down = False
 
-    # -- Connections
-
     def register(self, connection_id: Hashable, claimant: Claimant) -> None:
         if connection_id in self._connections:
             raise ValueError(f"connection {connection_id!r} is already registered")
@@ -142,8 +140,6 @@ class ClaimScheduler:
             is_no_longer_paced = connection.state is RequestState.PACED and not self._pacer.is_paced(connection)
             if is_no_longer_paced or connection.waitlists != connection.eligible_waitlists:
                 self._waitlists.rejoin(connection)
-
-    # -- Beginning a claim
 
     def take_turns(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
         self._advance_cycle(now)
@@ -220,8 +216,6 @@ class ClaimScheduler:
             return min(limit, connection.free_slots)
         return limit
 
-    # -- Ending a claim
-
     def claim_committed(
         self,
         turn: ClaimTurn,
@@ -234,8 +228,8 @@ class ClaimScheduler:
     ) -> None:
         """Records a claim, and suspends its waitlist if another would find nothing.
 
-        `exhausted` means that the claim could take no more tasks. The urgent capacity shrinks as if all the tasks were
-        urgent, so correct it with `request`.
+        `exhausted` means that no more tasks were available, and `needs_free_slot` that the next is too slow for a
+        reserve. The urgent capacity shrinks as if all the tasks were urgent, so correct it with `request`.
         """
         self._require_running(turn)
         if not 0 <= claimed <= turn.limit:
@@ -279,8 +273,6 @@ class ClaimScheduler:
         if connection.free_capacity and not self._is_shut_down:
             self._requests.add(connection)
 
-    # -- New work
-
     def announce_work(
         self,
         *,
@@ -314,8 +306,6 @@ class ClaimScheduler:
         if self.limits.pacing is Pacing.LITERAL:
             return frozenset()
         return frozenset(queue_id for waitlist in self._waitlists.unpolled() for queue_id in waitlist.key.queue_ids)
-
-    # -- The server
 
     def next_wake_up(self, now: float) -> float | None:
         """Returns when to call `take_turns` if nothing else happens, or None if no connection has a request."""

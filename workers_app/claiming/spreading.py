@@ -1,17 +1,16 @@
-"""Keeps a worker from taking tasks that others should get: in a spike, while it is silent, or after lost races.
+"""Keeps a worker from taking tasks that others should get, in three cases.
 
-A *spike* is more tasks than a worker has finished in the last second. If 20 slow tasks arrive for two workers with 20
-free slots each, the first to claim takes 10. A claim reads the peers' load only for a spike, for tasks that it has left
-before, or for tasks that would have to wait in its reserve.
+`Spreading` shares a *spike*: more tasks than a worker has finished in the last second. If 20 slow tasks arrive for two
+workers with 20 free slots each, the first to claim takes 10. A claim reads the peers' load only for a spike, for tasks
+that it has left before, or for tasks that would have to wait in its reserve.
 
-A silent worker gets only the tasks that others leave waiting. It is probably frozen, but it may be the only worker, and
-need not send anything before its next offer. Every server claims for its free slots at least once per cycle, so no
-other worker is free for a task that stays claimable that long. The servers therefore need not tell each other which
-workers are silent.
+`SilentWorkerFilter` gives a silent worker only the tasks that stay claimable for a cycle. It is probably frozen, but it
+may be the only worker. Every server claims for its free slots once per cycle, so no other worker is free for such a
+task, and servers need not tell each other which workers are silent.
 
-While other servers claim new tasks first, a busy server skips ticks, until about half its claims succeed. Each
-connection has its own interval, and the server polls at the shortest, because it may be the only server for that
-worker's queues.
+`Races` saves futile claims. A claim loses a *race* if another server took the announced task first. Each loss makes the
+server skip one more tick between polls of a busy event tail, and each success one fewer. The connection with the
+shortest interval decides, because no other server may serve its queues.
 """
 
 from bisect import bisect_left
@@ -41,14 +40,14 @@ TICKS_PER_POLL_MAX: Final = 5
 
 
 class Spreading:
-    """Computes the shares of one connection. Times are in monotonic seconds."""
+    """Times are in monotonic seconds."""
 
     def __init__(self, claimant: Claimant, peers: Peers, patience_seconds: float) -> None:
         self._claimant = claimant
         self._peers = peers
         self._patience_seconds = patience_seconds
         self._ended_at: deque[float] = deque()
-        # When each candidate was first left to the others, by the claim's queues. A share does not say which are taken.
+        # When each *candidate* (a task that a claim could take) was first left to the others, by the claim's queues.
         self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}
         self._suspended_until = -inf
 

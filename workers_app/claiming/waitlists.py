@@ -1,4 +1,8 @@
-"""Groups connections into waitlists, so that ten identical workers do not each query an empty queue."""
+"""Groups connections into waitlists, so that ten identical workers do not each query an empty queue.
+
+A connection is a *member* of its waitlists while it is registered, and *joins* them while it has a request. A waitlist
+is *unpolled* if it may have work, but all its waiting connections are paced.
+"""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
@@ -85,8 +89,6 @@ class Waitlists:
         if not queue.waitlist_count:
             del queue.application.queues[queue.key]
 
-    # -- Waiting
-
     def join(self, connection: Connection) -> None:
         is_paced = self._pacer.is_paced(connection)
         connection.state = RequestState.PACED if is_paced else RequestState.WAITING
@@ -120,10 +122,8 @@ class Waitlists:
         with_paced = {waitlist for connection in self._paced for waitlist in connection.waitlists}
         return [waitlist for waitlist in with_paced if not waitlist.is_suspended and waitlist.first() is None]
 
-    # -- Suspending and resuming
-
     def suspend(self, waitlist: Waitlist) -> None:
-        """Suspends the waitlist. The caller must then pass it to the round robin's `refresh`."""
+        """The caller must then pass the waitlist to the round robin's `refresh`."""
         waitlist.is_suspended = True
         waitlist.claims_that_left_tasks = 0
         self.suspended[waitlist] = None
@@ -168,7 +168,7 @@ class Waitlists:
 
 
 def _locations_of(waitlist: Waitlist) -> Iterator[Location]:
-    """Yields where announcements reach the waitlist. Those of silent workers only poll."""
+    """Yields where announcements reach the waitlist. Silent workers get none, so that others claim first."""
     if waitlist.key.is_silent:
         return
     for queue_id in waitlist.key.queue_ids:

@@ -1,4 +1,8 @@
-"""Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages."""
+"""Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
+
+A `finish` can also start the slot's `next` attempt. A release can undo a claim's start if the task never ran
+(`unsent`), but for a task that is not safe to repeat, only if the session accepts unsafe starts (`may_be_unsafe`).
+"""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -141,7 +145,7 @@ class AttemptMessages:
         return item.percent is not None and has_waited and not is_delayed
 
     async def _delay_answer(self) -> None:
-        """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next one.
+        """Slows down a worker that renews too often. It sends its next renewal only after this answer.
 
         Only one answer at a time gets the longer delay, or they would use up the limit on unanswered messages. A lease
         must outlast two delays, because a worker counts it from when it sent a renewal.
@@ -246,9 +250,10 @@ class AttemptMessages:
         return results
 
     async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
-        """Releases attempts that the worker has not begun, and returns the ids of those that were released.
+        """Returns the ids of the attempts that were released.
 
-        The release of a started one is retried during an outage, because the end of its lease would count as a loss.
+        If a claim has started one, its release is retried during an outage, because the end of its lease would count as
+        a loss.
         """
         # Callers choose the attempts before this coroutine runs, and an offer may have gone out since.
         attempts = [attempt for attempt in attempts if not (attempt.is_running and attempt.is_delivered)]

@@ -39,7 +39,7 @@ LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue[T: Item]:
-    """Batches items by application. `transaction` does not wait for a locked task, but answers LOCKED."""
+    """`transaction` answers LOCKED instead of waiting for a locked task, and `run` then retries that item."""
 
     def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
         self._batcher: Batcher[T, Result] = Batcher(
@@ -67,7 +67,7 @@ class CommitQueue[T: Item]:
         return results
 
 
-# Takes the number of finishes by connection, and the queues in which they may make a sequence's next task ready.
+# Lends a claim, given the finishes by connection and the queues in which they may make a sequence's next task ready.
 CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 

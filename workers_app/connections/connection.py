@@ -28,7 +28,7 @@ class State(Enum):
     OPEN = auto()
     CLOSING = auto()  # The server has decided to close. Pending answers are still sent.
     LOST = auto()  # The socket disconnected before the server decided to close.
-    CLOSED = auto()  # The server has decided to close, and the socket has disconnected.
+    CLOSED = auto()  # Both have happened.
 
 
 class Transport(Protocol):
@@ -132,7 +132,7 @@ class WorkerConnection:
         except OrbitError as error:
             self.end(closing.CLOSE_CODES.get(error.code, CloseCode.PROTOCOL), error.message)
             return
-        except Exception as error:  # The worker has received nothing yet, so it can simply reconnect.
+        except Exception as error:  # The worker has received nothing, so it can reconnect.
             telemetry.failed("hello", error)
             self.end(CloseCode.NODE_RESTARTS, "the session could not be opened; reconnect")
             return

@@ -85,7 +85,7 @@ class Batcher[Item, Result]:
         queue.waiting.append(request)
         self._waiting += 1
         if len(queue.waiting) == 1:
-            # The other requests of this event loop iteration can then join.
+            # The flush is deferred, so that the other requests of this event loop iteration can join.
             asyncio.get_running_loop().call_soon(self._flush, queue)
         return await request.results
 
@@ -124,7 +124,7 @@ class Batcher[Item, Result]:
         self._flush(queue)
 
     def _take(self, queue: _Queue[Item, Result]) -> list[_Request[Item, Result]]:
-        """Removes the oldest requests that fit into a batch. A request is never split, so the first is always taken."""
+        """A request is never split, so the first is taken even if it exceeds the limit."""
         batch: list[_Request[Item, Result]] = []
         count = 0
         while queue.waiting:

@@ -1,4 +1,7 @@
-"""Replies to `inquire` and `answer`. An inquiry's *subject* is its queue, handler and kind."""
+"""Replies to `inquire`, with which a worker asks for a due inquiry, and to its `answer`.
+
+An inquiry's *subject* is its queue, handler and kind. A worker's *declarations* say which kinds it can answer.
+"""
 
 from collections.abc import Collection, Iterable
 

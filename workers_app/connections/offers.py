@@ -1,7 +1,11 @@
 """Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
 
+The dispatcher passes claimed tasks to `deliver`, and their offers wait in an `OfferQueue` until the worker can take
+them. A claim either reserves a task, which the worker must then `start`, or starts it at once.
+
 Unsafe starts are made only in a backlog of short tasks. If the worker dies while one is withheld, the task cannot have
-run, and is queued again instead of becoming UNKNOWN.
+run, and is queued again instead of becoming UNKNOWN. A task *suits* an unsafe start if the claim made one, or would
+have with more room.
 """
 
 import asyncio
@@ -37,7 +41,7 @@ STALLS_PER_RESERVATION = 20
 
 
 class Offers:
-    """Keeps one worker supplied with tasks. `on_released` is called after unsent offers were released."""
+    """`on_released` is called after unsent offers were released."""
 
     def __init__(
         self,
@@ -80,8 +84,6 @@ class Offers:
         self._dispatcher.unregister(self.connection_id)
         self._unsent.clear()
 
-    # -- Requests
-
     def resize(self, total: int, reserve: int) -> None:
         self.capacity = self.capacity._replace(total=total, reserve=reserve)
         self.request_tasks()
@@ -101,7 +103,9 @@ class Offers:
 
     @property
     def _claimable(self) -> Capacity:
-        """The capacity that claims may fill. Beyond one for each slot, unsafe tasks could only be reserved."""
+        """The capacity that claims may fill. The reserve is smaller if most owned tasks suit an unsafe start, because
+        each slot gets at most two such starts.
+        """
         if 2 * self._owned.suiting_unsafe_starts > len(self._owned):
             return self.capacity.with_reserve_of_at_most(self.slots)
         return self.capacity
@@ -157,14 +161,15 @@ class Offers:
     def _must_wait(self, offer: Offer) -> bool:
         if not self._owned.suiting_unsafe_starts:
             return False
-        # If this server died after a later offer, the resuming worker could not tell that it never got that attempt.
+        # Offers also wait until a withdrawn unsafe start is released. If this server died after sending a later one,
+        # the resuming worker could not tell that it never got that attempt.
         if any(attempt.stage is Stage.WITHDRAWN and attempt.is_unsafe_start for attempt in self._owned):
             return True
         attempt = self._owned.get(offer.task.attempt_id or "")
         return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
 
     def withdraw_withheld(self, queue_id: str = "") -> None:
-        """Withdraws the withheld offers of one queue, or of all."""
+        """Releases the withheld tasks of one queue, or of all. To *withdraw* is to release before the offer is sent."""
         self.withdraw(
             [attempt for attempt in self._owned if attempt.is_withheld and queue_id in ("", attempt.queue_id)]
         )
@@ -192,9 +197,8 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases stale offers, and ends the restriction of a long-silent worker.
-
-        Heartbeats are optional, so that worker may just be idle. Until it sends a message, claims only reserve for it.
+        """Releases stale offers, and ends the restriction of a long-silent worker, which may just be idle. Until it
+        sends a message, claims only reserve for it.
         """
         if self._unsent or self._unsent.is_sending:
             self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])
@@ -202,8 +206,6 @@ class Offers:
                 self.withdraw_withheld()
         if self._lease_lost_at is not None and now_us - self._lease_lost_at >= SILENCE_US_MAX:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
-
-    # -- Offers
 
     def deliver(self, offers: Sequence[Offer]) -> None:
         free_capacity = 0 if self._is_stopped else self.capacity.free(len(self._owned))
@@ -245,8 +247,6 @@ class Offers:
         capability, principal = self._capabilities[offer.task.handler_ref], self._attempts.principal
         await self._send(server_messages.offer(offer, capability, principal.policy, principal.queue_scope))
 
-    # -- Revoking
-
     def reservations_that_could_yield(self) -> list[OwnedAttempt]:
         """Returns the unstarted attempts of a full STRICT session. With free capacity, an urgent task replaces none."""
         if not self._is_strict or self._is_stopped or self.capacity.free(len(self._owned)):
@@ -286,9 +286,10 @@ def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
 
 
 class OfferQueue:
-    """The offers that have not been sent. `on_stopped` is also called after an error.
+    """The unsent offers. `on_stopped` is called whenever sending stops, even after an error.
 
-    An offer that `must_wait` keeps back all those behind it, because a resuming worker relies on the order of IDs.
+    An offer that `must_wait` keeps back all those behind it, because a resuming worker infers from the greatest ID that
+    it has received which offers it never got.
     """
 
     def __init__(
@@ -303,8 +304,7 @@ class OfferQueue:
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
-        # Sending yields only when the socket is blocked, so other code finds this set only while the worker is not
-        # reading.
+        # The offer being sent. Other code sees it only while the socket is blocked, that is, the worker is not reading.
         self._current: Offer | None = None
         self._background = Background()
 

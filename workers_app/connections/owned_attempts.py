@@ -1,5 +1,8 @@
 """Tracks the attempts that one connection owns, and when each lease, deadline or timeout expires.
 
+A claim may start an attempt, so one can be running before its offer is *delivered* to the worker. Until then, it counts
+as *unstarted*. `suits_unsafe_start` means that the claim made an unsafe start, or would have with more room.
+
 Times are by the database's clock. This is only bookkeeping: the database decides who may run a task.
 """
 
@@ -86,7 +89,7 @@ class OwnedAttempt:
 
 
 class OwnedAttempts:
-    """`on_first` is called when the connection stops being empty."""
+    """`on_first` is called when an attempt is added while there are none."""
 
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self._on_first = on_first
@@ -96,7 +99,7 @@ class OwnedAttempts:
         self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}
         self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap of (time, number, attempt id, reason)
-        self._numbers = count(1)  # breaks ties in the heap
+        self._numbers = count(1)
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -144,7 +147,7 @@ class OwnedAttempts:
         return attempt
 
     def started(self, attempt: OwnedAttempt, *, lease_until: int, started_at: int) -> None:
-        """Marks the attempt as running. `started_at` may be late, never early."""
+        """`started_at` may be late, but never early, so that no timeout fires too soon."""
         self.extended(attempt, lease_until=lease_until)
         if not attempt.is_running:
             attempt.is_running, attempt.started_at = True, started_at
@@ -155,7 +158,7 @@ class OwnedAttempts:
             self._watch_limits(attempt)
 
     def extended(self, attempt: OwnedAttempt, *, lease_until: int) -> None:
-        """Updates the lease. A longer lease needs no new timer: `due` sets one when the old timer expires."""
+        """A longer lease needs no new timer: `due` sets one when the old timer expires."""
         if lease_until < attempt.lease_until:
             self._watch(lease_until, attempt, RevokeReason.LEASE_LOST)
         attempt.lease_until = lease_until

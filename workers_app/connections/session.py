@@ -108,13 +108,11 @@ class Session:
         )
         self.drains = Drains(connection, self._attempts, self.offers)
 
-    # -- Answers
-
     def message_received(self) -> None:
         self.offers.worker_answered()
 
     async def answer(self, message: client_messages.SequencedMessage) -> None:
-        """Sends the answer to a message. That to `renew` never waits for the reader, because leases depend on it."""
+        """A long answer waits until the worker has read earlier data, unless leases depend on it (`renew`)."""
         kind = type(message).__name__.lower()
         telemetry.MESSAGES.labels(type=kind).inc()
         try:
@@ -201,8 +199,6 @@ class Session:
     async def _in_db_thread(self, work: Callable[[], object]) -> None:
         await self._node.commit_queues.pool.run(work, key=self._connection.principal.application_id)
 
-    # -- Notices
-
     def tick(self, now_us: int) -> None:
         self.offers.tick(now_us)
         for attempt_id, reason in self.owned.due(now_us):
@@ -247,8 +243,6 @@ class Session:
         for task in tasks:
             if task.cancel_requested_at is not None:
                 self.send_cancel(task.attempt_id or "", CancelReason.REQUESTED)
-
-    # -- Disconnect
 
     async def disconnected(self, closure: Closure | None) -> None:
         """Releases the unstarted attempts. Running ones keep their leases, so that the worker can resume them."""

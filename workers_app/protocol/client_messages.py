@@ -133,7 +133,8 @@ ClientMessage = Hello | SequencedMessage
 
 
 def parse_client_message(text: str) -> ClientMessage:
-    with suppress(InvalidArgument, msgspec.ValidationError):  # The second reading finds out what is wrong, and where.
+    # On an error, the slower parsing below finds the damaged items.
+    with suppress(InvalidArgument, msgspec.ValidationError):
         if is_strict(text):  # msgspec accepts duplicate keys and deep nesting.
             return _message(_decode_sound(text), {})
     seq = None
@@ -154,7 +155,7 @@ def _readable_seq(root: JsonNode) -> int | None:
 
 
 def _message(frame: frames.WorkerMessage, faults: Mapping[int, Fault]) -> ClientMessage:
-    """Checks a frame's values. `faults` are those of the stand-ins for damaged items."""
+    """`faults` are those of the stand-ins, by item index."""
     if isinstance(frame, frames.Hello):
         _require_valid(value_faults(frame))
         _check_server_version(frame.min_server_version)
@@ -226,7 +227,7 @@ def _renew_item(sent: frames.RenewItem, fault: OrbitError | None) -> RenewItem:
 
 
 def _log_item(sent: frames.LogItem, fault: OrbitError | None) -> LogItem:
-    """Reads log lines. The answer has no items, so a fault is written to the log."""
+    """The answer to `log` has no items, so a fault is appended to the task's log."""
     text = storable(sent.text if sent.text.endswith("\n") else f"{sent.text}\n")
     if fault is None:
         return LogItem(_ref(sent), text, sent.dropped)
@@ -319,7 +320,7 @@ def _repaired(item: JsonNode, declaration: Any, *, levels: int) -> tuple[str, Fa
 
 
 def _first_fault(variant: type[Message], texts: Mapping[str, str], *, depth_max: int) -> Fault | None:
-    """Returns why these members are not this variant. A fault that is not in the data remains in the stand-in."""
+    """Returns why these members are not a valid `variant` of the item."""
     tagging = variant.__struct_config__
     for name, text in texts.items():
         if name != tagging.tag_field and name not in variant.__struct_encode_fields__:

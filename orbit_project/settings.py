@@ -105,7 +105,6 @@ CACHES = {
     }
 }
 
-# -- Database
 DATABASES = {"default": database_settings(ORBIT.database_url, base=DATA_DIR)}
 SILENCED_SYSTEM_CHECKS = [
     "fields.W163",  # SQLite keeps no comments on columns and tables; the server databases do
@@ -115,7 +114,6 @@ SILENCED_SYSTEM_CHECKS = [
 ]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-# -- HTTP
 REST_FRAMEWORK = {
     "DEFAULT_SCHEMA_CLASS": "drf_spectacular.openapi.AutoSchema",
     # The views in tasks_app/api set these explicitly, so that nothing is inherited by accident.
@@ -142,7 +140,6 @@ SPECTACULAR_SETTINGS = {
 # body streams in.
 DATA_UPLOAD_MAX_MEMORY_SIZE = limits.FORM_BODY_BYTES_MAX
 
-# -- Page security
 COOKIE_PREFIX = "orbit_node_"  # keeps the cookies apart from those of another Django site on the same host
 SESSION_COOKIE_NAME = f"{COOKIE_PREFIX}sessionid"
 CSRF_COOKIE_NAME = f"{COOKIE_PREFIX}csrftoken"
@@ -179,7 +176,6 @@ AXES_ENABLE_ADMIN = False  # its admin pages allow editing; Orbit's own are read
 AXES_VERBOSE = False
 OTP_TOTP_ISSUER = "Orbit"
 
-# -- Languages and time zone
 USE_TZ = True
 TIME_ZONE = "UTC"
 USE_I18N = True

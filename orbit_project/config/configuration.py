@@ -30,12 +30,12 @@ FOREIGN_PREFIXES: Final = ("ORBIT_TEST_", "ORBIT_EXAMPLE_", "ORBIT_BENCH_")
 
 NODE_ID_LENGTH_MAX: Final = 64
 PROCESSES_MAX: Final = 99
-# With several processes, each one's node id gets a suffix such as "/2". This is the length of the longest suffix.
+# the longest suffix that `--processes` adds to a node id
 PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
-SILENT_PINGS_MIN: Final = 3  # The silence timeout must span at least this many pings.
-EMBEDDED_DATABASE_CONNECTIONS: Final = 6  # the default for a server that `manage.py orbit` starts
+SILENT_PINGS_MIN: Final = 3
+EMBEDDED_DATABASE_CONNECTIONS: Final = 6
 # Created only in debug mode: a node without its database setting must not accept tasks into a new, empty file.
 DEFAULT_DATABASE_FILE: Final = "var/orbit.sqlite3"
 DEFAULT_DATABASE_URL: Final = f"sqlite:///{DEFAULT_DATABASE_FILE}"
@@ -44,7 +44,7 @@ DEBUG_SECRET_KEY: Final = "orbit-debug-only-key-that-everybody-can-read-in-the-s
 
 
 class ConfigurationError(Exception):
-    """The environment does not describe a server that may start. The message has one line for each problem."""
+    """The message has one line for each problem."""
 
 
 def _problem(name: str, expected: str, found: str) -> str:
@@ -53,7 +53,7 @@ def _problem(name: str, expected: str, found: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """Describes one environment variable. `default` is its text as it would be set there, or None."""
+    """`default` is the text that the environment variable would have, or None."""
 
     kind: Kind
     default: str | None
@@ -336,8 +336,9 @@ class Configuration:
     given: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False, repr=False)
 
     def bound_to(self, address: Address) -> Configuration:
-        """This configuration for a node that listens elsewhere (`--bind`): node id and allowed hosts follow the address
-        unless they were set. Raises ConfigurationError if the new address needs something that was not set."""
+        """Returns the configuration for `--bind`. The node id and allowed hosts follow the address unless they were
+        set.
+        """
         return _complete(self.given, http_addr=address, database_url=self.database_url)
 
     def describe(self) -> list[dict[str, Any]]:
@@ -423,10 +424,7 @@ RELATIONS: Final[tuple[Relation, ...]] = (
 
 
 def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configuration:
-    """The configuration that the environment describes. `base` is where the default SQLite file is looked for.
-
-    Raises ConfigurationError naming every wrong value, unknown `ORBIT_…` name and broken relation.
-    """
+    """`base` is where the default SQLite file is looked for. One ConfigurationError names all the problems."""
     problems = list(_unknown_names(environ))
     # If the variables come from an `.env` file, the first name may begin with a byte order mark, so names are trimmed.
     # If a name occurs both with and without the mark, the one without it wins.
@@ -450,7 +448,7 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 
 
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
-    """Completes and checks the settings. `overrides` win over `given`, but do not count as set by the environment."""
+    """`overrides` win over `given`, but do not count as set by the environment."""
     configuration = _with_defaults(given, overrides)
     _require_mandatory_settings(configuration)
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
@@ -477,7 +475,7 @@ def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Co
             "retain_audit_days", min(before_derived["retain_tasks_days"], before_derived["retain_audit_days"])
         ),
     }
-    # Later entries win. `given` and `overrides` are repeated so that they also take precedence over `derived`.
+    # `given` and `overrides` are repeated so that they also win over `derived`.
     return Configuration(**{**before_derived, **derived, **given, **overrides}, given=given)
 
 
@@ -494,7 +492,7 @@ def _require_mandatory_settings(configuration: Configuration) -> None:
 
 
 def default_node_id(address: Address) -> str:
-    """Host name and bind address; a long host name is truncated so that the address stays whole."""
+    """A long host name is truncated, so that the address stays whole."""
     host_port = str(address)
     host_name_length_max = NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(host_port) - len("/")
     return f"{socket.gethostname()[:host_name_length_max]}/{host_port}"

@@ -133,7 +133,7 @@ def _parse_mysql(value: str) -> DatabaseUrl:
 
 
 def _parse_mysql_options(query: str) -> dict[str, str]:
-    """Parses the options. `SSL-CA` is read as `ssl_ca`, as in the option files of the MySQL client."""
+    """`SSL-CA` is read as `ssl_ca`, as in the MySQL client's option files."""
     options: dict[str, str] = {}
     for written_name, text in parse_qsl(query, keep_blank_values=True):
         name = written_name.lower().replace("-", "_")

@@ -60,10 +60,7 @@ def _escape_line_breaks(logger: Any, method: str, event: dict[str, Any]) -> dict
 
 
 class DirectLogger:
-    """Bypasses `logging` to write an event at a sixth of the cost. Use it for events that every request logs.
-
-    It uses the same line format as other events, and respects the level of the logger with its name.
-    """
+    """Writes the same lines as `logging` at a sixth of the cost. Use it for events that every request logs."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -143,6 +140,5 @@ def start_tracing_if_enabled() -> None:
     # Attributes passed to `create` override OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES, so those are applied again.
     resource = Resource.create({"service.name": "orbit", "service.version": VERSION})
     provider = TracerProvider(resource=resource.merge(OTELResourceDetector().detect()))
-    # The span processor flushes at the end of the process.
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     tracing.start(provider.get_tracer("orbit", VERSION))

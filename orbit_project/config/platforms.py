@@ -28,5 +28,5 @@ def _is_link_variable(name: str, prefixes: set[str]) -> bool:
 def instance_name(environ: Mapping[str, str]) -> str | None:
     """A unique name on Cloud Run, where all instances have the same host name. None elsewhere."""
     service = next((environ[name] for name in _CLOUD_RUN_NAMES if environ.get(name)), None)
-    # The service's name is shortened, so that the result fits into the 64 characters of a node id.
+    # A node id has at most 64 characters.
     return service and f"{service[:40]}/{secrets.token_hex(6)}"

@@ -30,7 +30,7 @@ def unquoted(text: str) -> str:
     text = trimmed(text)
     if text.startswith(("“", "\u2018")):  # Otherwise, the quotes would silently become part of a name or key.
         raise InvalidValue("Remove the curly quotes.")
-    # In text such as "a","b", the outer quotes are not a pair. So the closing quote must not occur in between.
+    # In text such as "a","b", the outer quotes are not a pair.
     is_quoted = len(text) > 1 and text[0] + text[-1] in ('""', "''") and text[-1] not in text[1:-1]
     return trimmed(text[1:-1]) if is_quoted else text
 

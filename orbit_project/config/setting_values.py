@@ -1,4 +1,4 @@
-"""The kinds of value that a setting can have."""
+"""Defines each `Kind` of setting: how its text is cleaned, parsed, and shown without secrets."""
 
 import ipaddress
 import re
@@ -186,10 +186,7 @@ WEBHOOK_URL: Final = replace(WEB_URL, show=WEB_URL.found)  # hides the path of a
 
 
 def _clean_database_url(text: str) -> str:
-    """Removes the padding and quotes around a URL, except from a plain SQLite URL.
-
-    A blank at the end of a SQLite path is part of the file's name: without it the server would open another file.
-    """
+    """Leaves a plain SQLite URL alone, because a trailing blank is part of the file's name."""
     is_plain_sqlite_url = text.startswith("sqlite:///") and text.isprintable()
     return text if is_plain_sqlite_url else unquoted(text)
 

@@ -55,11 +55,11 @@ class PageSessionMiddleware(_PagesOnly, SessionMiddleware):
 
 
 class PageLocaleMiddleware(_PagesOnly, LocaleMiddleware):
-    """Selects the user's language on pages. The API is not translated."""
+    """The API is not translated."""
 
 
 class PageAuthenticationMiddleware(_PagesOnly, AuthenticationMiddleware):
-    """Sets `request.user` on pages. API callers are identified by credentials."""
+    """`request.user` on pages."""
 
 
 class PageMessageMiddleware(_PagesOnly, MessageMiddleware):
@@ -67,7 +67,7 @@ class PageMessageMiddleware(_PagesOnly, MessageMiddleware):
 
 
 class PageHeadersMiddleware:
-    """Adds Content-Security-Policy and Permissions-Policy. They are built once, because every response needs them."""
+    """The headers are built once, because every response needs them."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response

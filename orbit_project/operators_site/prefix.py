@@ -39,7 +39,7 @@ def apply_prefix(request: HttpRequest, prefix: str) -> None:
 
 
 class PrefixMiddleware:
-    """Applies the prefix of a proxy to URLs and cookies. The server has put that prefix into SCRIPT_NAME."""
+    """The server has put a proxy's prefix into SCRIPT_NAME."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
@@ -67,7 +67,7 @@ class PrefixMiddleware:
 
 
 def set_language(request: HttpRequest) -> HttpResponse:
-    """Wraps Django's view, which redirects to `/` if there is no `Referer`, and redirects to the prefix instead."""
+    """Without a `Referer`, Django's view redirects to `/`, which is outside the prefix."""
     response = i18n.set_language(request)
     if response.get("Location") == "/":
         response["Location"] = quote(get_script_prefix())

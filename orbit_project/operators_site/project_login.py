@@ -26,10 +26,7 @@ _log = structlog.get_logger("orbit.admin")
 
 
 class ProjectLoginMiddleware:
-    """Runs a signed admin request as the project's user, in the project's time zone.
-
-    It must be listed after the authentication middleware, whose user it replaces.
-    """
+    """It must be listed after the authentication middleware, whose user it replaces."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response

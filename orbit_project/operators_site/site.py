@@ -1,5 +1,3 @@
-"""The admin site's class."""
-
 from typing import Any
 
 from django.http import HttpRequest

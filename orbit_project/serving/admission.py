@@ -38,7 +38,7 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 CHECK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
 VERY_LATE_SECONDS: Final = 0.04
-# An occasional stall is not an overload. That takes two late checks within this many.
+# An overload takes two late checks within this many, so an occasional stall is none.
 LATE_WINDOW_CHECKS: Final = 5
 AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
 REST_SECONDS_MAX: Final = 2.5
@@ -59,7 +59,7 @@ Work = Callable[[], object]
 
 
 class Kind(Enum):
-    """A caller's kinds of work take turns, so that its flood of requests cannot starve its own workers."""
+    """A caller's kinds of work take turns, so that a flood of one kind cannot starve the others."""
 
     REQUEST = "request"
     LONG_POLL = "long_poll"
@@ -69,7 +69,7 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class _Account:
-    """A caller's waiting work, and its usage over about the last `AVERAGE_SECONDS`."""
+    """A caller's waiting work and its usage over about `AVERAGE_SECONDS`. Its claims have a separate account."""
 
     caller: str
     is_tenant: bool
@@ -88,7 +88,9 @@ class _Account:
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float, load: Load) -> None:
-        """Charges a job's average cost in advance, because a flood could start before the first real cost is known."""
+        """Charges a job's average cost in advance, by moving `next_at`, the earliest start of the next job. A flood
+        could start before the first real cost is known.
+        """
         if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS  # Rejecting its flood takes processor time too, which comes out of its share.
         # The average divides by the smaller count, because either can be too high. `admitted` includes running jobs,
@@ -166,7 +168,7 @@ class Throttle:
             work()
 
     async def run(self, api_pool: BoundedPool) -> None:
-        """Throttling stops when this is cancelled."""
+        """Runs the checks, and pauses them while the node is idle. Throttling stops when this is cancelled."""
         try:
             while True:
                 self._work_arrived.clear()
@@ -189,7 +191,11 @@ class Throttle:
         self._update_usage(decay=math.exp(-seconds / AVERAGE_SECONDS), checks=int(seconds / CHECK_SECONDS))
 
     def adjust_share(self, seconds: float, *, queued: int = 0) -> None:
-        """`seconds` have passed since the last check, and `queued` requests wait for a thread."""
+        """Raises the share slowly while the loop is on time. In an overload, halves it for each `VERY_LATE_SECONDS` of
+        delay, but not below the tenants' equal share, to which a flood drops it at once.
+
+        `seconds` have passed since the last check, and `queued` requests wait for a thread.
+        """
         self._update_usage(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
         is_late = seconds > CHECK_SECONDS + LATE_SECONDS
         is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS
@@ -251,7 +257,9 @@ def _is_full(queue: dict[Work, int]) -> bool:
 
 
 class Callers:
-    """Use it only from the event loop. `owner_of` runs in `pool`, and returns None for an invalid token."""
+    """Caches which application each token belongs to. Use it only from the event loop. `owner_of` runs in `pool`, and
+    returns None for an invalid token.
+    """
 
     def __init__(self, pool: BoundedPool, owner_of: Callable[[str], TokenOwner | None]) -> None:
         self._pool = pool

@@ -1,4 +1,4 @@
-"""Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/dispatch.md).
+"""Receives and sends the PostgreSQL notifications with which servers announce new events, in one thread.
 
 A server may poll less only while notifications reach it, and every live server sends them. A *probe* tests both: if
 every live server has a listener, it sends itself an *echo*, whose arrival renews the trust in notifications.
@@ -42,7 +42,7 @@ def should_listen(configuration: Configuration) -> bool:
 
 
 class Listener:
-    """Its notifications carry its `incarnation`, so that it can ignore its own."""
+    """Its notifications carry `incarnation`, the id of this process, so that it can ignore its own."""
 
     name = "listener"
     is_drained = True
@@ -65,7 +65,7 @@ class Listener:
         self._thread.start()
 
     def begin_drain(self) -> None:
-        """Does nothing. Attempts still finish during a drain."""
+        """Attempts still finish during a drain."""
 
     async def stop(self) -> None:
         self._stopping.set()
@@ -74,7 +74,7 @@ class Listener:
         self._cleanup.close()
 
     def _announce(self) -> None:
-        """Any thread may call it."""
+        """Any thread may call it. A server that is alone has nobody to notify."""
         if not self._is_alone:
             self._request_notification()
         self._in_loop(self._pace.note_own_notification)

@@ -1,7 +1,11 @@
 """Lists the periodic work of a node. Each job has its own thread, so that retention never delays a sweep.
 
-`IdlePoll` asks in one statement which loops have work, so that idle loops need not query the database. A loop still
-finds and checks its own rows. The poll may therefore report too much, but never too little.
+A job returns True if more work remains. `IdlePoll` asks in one statement which loops have work, so that idle loops need
+not query the database. A loop still checks its own rows, so the poll may report too much, but never too little.
+
+Two loops spare servers the lock on a queue's row: `folding` merges their separate task counts (*count parts*) into it,
+and `ranking` writes their deferred changes to the order of fairness keys. `bookmarking` finds where index scans can
+start, past PostgreSQL's dead rows.
 """
 
 import threading
@@ -45,8 +49,8 @@ FOLDING_STOP_SECONDS = 3.0  # the same for the last run of the loop `ranking`
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
-# A server that makes a sequence's `recheck_at` due also sets its own `recheck_expected`. But the writer may have been a
-# management command, or a server that has since stopped, so every tenth poll reads the table.
+# A sequence is *rechecked* for its next task at `recheck_at`. The server that sets this also sets `recheck_expected`,
+# but a command or a stopped server cannot, so every tenth poll reads the table.
 _SEQUENCES_PERIOD: Final = 10
 
 
@@ -71,12 +75,12 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
 
 
 def counting(load: Load = UNLOADED) -> Loop:
-    """Stop this loop after everything that changes tasks, because it stores the remaining counts when it stops."""
+    """Stores the throughput counts. Stop it after everything that changes tasks."""
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load, runs_at_stop=True)
 
 
 def naming(load: Load = UNLOADED) -> Loop:
-    """It queries only after the first task of a queue and handler, and so keeps no connection."""
+    """Looks up queue and handler names for the metrics. That is rare, so it keeps no connection."""
 
     def step() -> None:
         recorder.name_waiting(names_of)
@@ -90,7 +94,7 @@ def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
 
 
 def ranking(load: Load = UNLOADED) -> Loop:
-    """Returns the loop that writes deferred changes to fairness keys. It runs only when one wakes it."""
+    """The loop runs only when a deferred change wakes it."""
     writer, wakeup = RankWriter(), deferred.unwritten.wakeup
     return Loop("key ranks", inf, writer.step, wake=wakeup, load=load, runs_at_stop=True, last_work=writer.write)
 
@@ -144,7 +148,7 @@ def _deliver_webhooks() -> None:
 
 
 def _observe() -> None:
-    # The result is dropped, because a loop would take True to mean that more work remains.
+    # The result is dropped, because it does not mean that more work remains.
     observation.observe_if_due()
 
 

@@ -43,26 +43,26 @@ GC_THRESHOLDS = (10_000, 10, 100)
 
 
 class Part(Protocol):
-    """A component that a role adds to the node. All methods are called in the event loop."""
+    """All methods are called in the event loop."""
 
     name: str
 
     async def start(self) -> None:
-        """Starts the component. An exception here makes the node exit with an error."""
+        """An exception here makes the node exit."""
 
     def begin_drain(self) -> None:
         """Stops accepting new work."""
 
     @property
     def is_drained(self) -> bool:
-        """Whether all work that a drain waits for has finished."""
+        """Whether all its work has finished."""
 
     @property
     def attempts_running(self) -> int:
-        """The number of running attempts that the drain is waiting for."""
+        """The attempts that the drain waits for."""
 
     async def stop(self) -> None:
-        """Stops the component promptly."""
+        """Stops promptly."""
 
 
 @dataclass(eq=False)
@@ -108,7 +108,7 @@ class Node:
         self._force_stop = False
 
     def run(self, source: socket.socket | Receiver, *, drain_seconds: float, on_ready: Callable[[], None]) -> None:
-        """Serves until SIGTERM or SIGINT, then drains. `source` is a bound socket or a supervisor."""
+        """`source` is a bound socket, or the channel from a supervisor."""
         watchdog.start()
         self._server.serve(self._main(source, drain_seconds, on_ready))
 

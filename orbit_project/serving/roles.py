@@ -56,7 +56,7 @@ MAINTENANCE_STOP_SECONDS = 1.0
 
 
 class LoopsPart:
-    """Periodic work, in threads of its own. It continues during a drain: leases and deadlines do not wait."""
+    """Runs loops as a part of the node."""
 
     is_drained = True
     attempts_running = 0
@@ -71,7 +71,7 @@ class LoopsPart:
             loop.start()
 
     def begin_drain(self) -> None:
-        """Does nothing. The loops keep running, because the other nodes may already have stopped."""
+        """The loops keep running, because leases do not wait and the other nodes may already have stopped."""
 
     async def stop(self) -> None:
         await asyncio.to_thread(stop_all, self._loops, wait_seconds=self._stop_seconds)

@@ -9,7 +9,7 @@ from tasks_app.limits import KIB
 CONNECTIONS_MAX = 4096
 LISTEN_BACKLOG = 1024
 
-# -- How long a client may take (seconds of the monotonic clock)
+# -- How long a client may take
 HEAD_SECONDS = 10  # from the connection, or the first byte of a further request, to the end of the headers
 REQUEST_SECONDS = 30  # until the last byte of the body; a total, so sending slowly does not extend it
 KEEP_ALIVE_SECONDS = 75  # idle between two requests

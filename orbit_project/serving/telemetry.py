@@ -86,7 +86,7 @@ def refused(refusal: Refusal) -> None:
 
 
 def count_refusal(refusal: Refusal) -> None:
-    """Its request has a line in the access log, and a flood should add no more."""
+    """Only counts the refusal, because its request has a line in the access log."""
     REFUSED.labels(code=refusal.code).inc()
 
 

@@ -1,5 +1,3 @@
-"""Date formats for Chinese; see the package."""
-
 DATETIME_FORMAT = "Y-m-d H:i:s T"
 SHORT_DATETIME_FORMAT = "Y-m-d H:i:s T"
 DATE_FORMAT = "Y-m-d"

@@ -143,7 +143,9 @@ def _require_stopped_servers(waits: WaitReporter, plan: Sequence[tuple[Migration
 
 
 def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:
-    """Receives `pre_migrate`, and adapts the migrations that are about to run."""
+    """Receives `pre_migrate`. Makes the migrations rebuild fewer model classes, and commit together with Django's
+    record of them.
+    """
     # `record_atomically` must come second, or all model classes would be rebuilt for the operation that it adds.
     limit_rendering(plan)
     if connections[using].features.can_rollback_ddl:

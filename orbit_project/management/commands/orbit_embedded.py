@@ -127,7 +127,7 @@ class Command(BaseCommand):
 
 
 def _wait_for_admission(parent: Parent, setup: dict[str, Any]) -> CopyGuard:
-    """Waits until the parent lets this server use the database. Returns the guard for the caller to install."""
+    """Returns the guard against copies, for the caller to install."""
     is_production = "tenant" in setup
 
     # With `adopts`, the database gets the fingerprint by which its copies are detected. A development database gets
@@ -216,10 +216,9 @@ def _trust_project(setup: dict[str, Any]) -> None:
 
 
 class Parent:
-    """The connection to the parent process. It sends the reports, and ends this process when the parent is gone.
+    """Sends the reports to the parent process, and ends this process when the parent is gone.
 
-    The main thread holds the lock `uninterrupted` during work that must not be cut off, such as a migration. The exit
-    waits for that lock.
+    The exit waits for the lock `uninterrupted`, which the main thread holds during work such as a migration.
     """
 
     def __init__(self, pid: int, *, is_burst: bool = False) -> None:
@@ -249,10 +248,7 @@ class Parent:
         self._send(f"login_refused {json.dumps(reason)}")
 
     def send_heartbeats(self) -> None:
-        """Sends `alive` every second. Once the server serves, each line waits for its event loop to respond.
-
-        Only this thread waits for a parent that does not read, so that the server keeps serving other processes.
-        """
+        """A separate thread sends these, so that a parent that does not read cannot block the server."""
         responded = threading.Event()
         while True:
             self._send("alive")
@@ -277,7 +273,7 @@ class Parent:
             while os.getppid() == self._pid:
                 readable, _, _ = select.select([self._channel.fileno(), *exits], [], [], seconds)
                 if self._channel.fileno() in readable:
-                    if not self._channel.recv(1):  # An answer is one byte, a newline. No byte means end of file.
+                    if not self._channel.recv(1):
                         break
                     self._admitted.set()
         self.has_disconnected = True

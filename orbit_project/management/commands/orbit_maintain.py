@@ -33,13 +33,13 @@ class Command(BaseCommand):
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)
             maintenance = [*loops(), *outbox_relay.loops()]
-            counts = [counting(), naming()]  # These also record when they stop, so they are stopped last.
+            counts = [counting(), naming()]  # These store what is left when they stop, so they are stopped last.
             for loop in (*maintenance, *counts):
                 loop.start()
             order = StartOrder()
             order.bound()
-            # A server on this machine may have the same node id, and would be mistaken for an earlier run of this
-            # process. `new_process_owner` therefore appends the process ID.
+            # The owner's name includes the process ID, or a server with the same node id would be mistaken for an
+            # earlier run of this process.
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
             lifecycle.recover_first()
             lifecycle.start()

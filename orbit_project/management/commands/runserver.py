@@ -69,10 +69,8 @@ class Command(runserver.Command):
             self.stdout.write(message)
 
     def _configure(self, address: Address, *, use_threading: bool) -> None:
-        """Adapts `settings.ORBIT` to the bound address.
-
-        It ignores ORBIT_NODE_ID and ORBIT_NODE_ADDR, so as not to take the name and port of an `orbit_serve` that runs
-        with the same environment.
+        """Ignores ORBIT_NODE_ID and ORBIT_NODE_ADDR, so as not to take the name and port of an `orbit_serve` with the
+        same environment.
         """
         if settings.ORBIT.node_addr is not None:
             self.stderr.write("warning: runserver ignores ORBIT_NODE_ADDR; use orbit_serve or orbit_node_gateway")

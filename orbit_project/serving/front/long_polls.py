@@ -30,7 +30,7 @@ POLL_SECONDS = 0.25
 QUIET_POLL_SECONDS = 1.0
 _FAILURE_SLOWDOWN = 5
 
-Key = tuple[str, str]  # kind and the id it is about
+Key = tuple[str, str]
 
 
 @dataclass(frozen=True)
@@ -49,9 +49,10 @@ def parse_wait(text: str) -> Wait:
 
 
 class LongPolls:
-    """Use it only from the event loop. It polls `changed` for the changes of other nodes.
+    """Use it only from the event loop. Hints wake it for local changes, and it polls `changed` for those of other
+    nodes.
 
-    A quiet server polls feeds less often, but not tasks, because a task can change without an event.
+    While the node is idle (*quiet*), it polls feeds less often, but not tasks, which can change without an event.
     """
 
     def __init__(

@@ -107,7 +107,7 @@ def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | No
             raise ResponseTooLong
         if file is not None:
             file.write(chunk)
-        # A body that came as one chunk is in memory already, so a file is used only from the second chunk on.
+        # A single chunk is in memory already, so a file would save nothing.
         elif size > server_limits.RESPONSE_MEMORY_BYTES and parts:
             file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by whoever sends it
             file.writelines([*parts, chunk])

@@ -1,4 +1,8 @@
-"""Routes a complete HTTP request. During a drain, the API stays open, because running tasks may need it."""
+"""Routes a complete HTTP request to a WebSocket, to Django in a thread pool, or to an error response.
+
+API requests and handshakes first have their caller identified, and pass the throttle. If the view asks to wait, the
+request is held as a long poll and then *rerun*. During a drain, the API stays open, because running tasks may need it.
+"""
 
 import asyncio
 import json
@@ -155,8 +159,6 @@ class HttpFront:
             polling = asyncio.create_task(self._long_poll(exchange, key, response, header))
             exchange.on_gone(polling.cancel)
 
-    # -- Long polls
-
     async def _long_poll(self, exchange: OrbitRequest, key: str, response: Response, header: str | None) -> None:
         seconds_min = 0.0
         try:
@@ -187,8 +189,6 @@ class HttpFront:
                     return await self.api_pool.run(partial(run_wsgi, self._django, exchange, wait), key=key)
                 except PoolSaturated:
                     await asyncio.sleep(RERUN_RETRY_SECONDS)
-
-    # -- Floods
 
     def _respond(self, exchange: OrbitRequest, key: str, response: Response) -> None:
         is_anonymous = key == exchange.head.caller.address

@@ -69,7 +69,7 @@ def _entries(headers: Headers, name: str) -> list[str]:
 
 
 def _parse(entry: str) -> IpAddress | None:
-    """Normalizes the address, so that one client has one spelling."""
+    """Gives each client's address one spelling."""
     match = _WITH_PORT.fullmatch(entry)
     try:
         address = ip_address((match["ipv6"] or match["ipv4"]) if match else entry)

@@ -1,4 +1,5 @@
 """The node's relay for the outboxes of Django projects. Start with `relay.py`.
 
-The terms of `tasks_app.contract.outbox` apply.
+In each *round*, a relay sends a batch of *rows* (entries and commands), and erases the sensitive arguments of ended
+tasks.
 """

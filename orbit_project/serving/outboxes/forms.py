@@ -64,5 +64,5 @@ def equivalent_forms(request: str) -> list[str]:
 
 
 def _object(members: Mapping[str, str]) -> str:
-    """Return the JSON text of an object whose values are already JSON text."""
+    """The values are already JSON text."""
     return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"

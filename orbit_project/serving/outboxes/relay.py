@@ -92,10 +92,10 @@ class Outbox:
         return self._databases["default"]
 
     def send(self, *, was_woken: bool = False) -> bool:
-        """Send some of what is due and delete some of what has expired. Return whether there may be more.
+        """Run a round and delete expired rows. Return True to run another at once.
 
-        True makes the loop run another round at once. `was_woken` means that the project has started this round with a
-        datagram. It will do so after its next commit too, so a round that has sent everything need not look again.
+        `was_woken` means that a datagram from the project started this round. Its next commit will send one too, so a
+        round that has sent everything need not look again.
         """
         # Django does not manage this connection, because it is not in DATABASES.
         self.connection.close_if_unusable_or_obsolete()
@@ -106,7 +106,7 @@ class Outbox:
         return has_more_to_prune or result.has_more_to_erase or (result.seen > 0 and not can_wait_for_wakeup)
 
     def export(self) -> Iterator[ExportedEntry]:
-        """Yield the sent and pending entries, for a recovery."""
+        """Yield the sent and pending entries, for `orbit_recover`."""
         try:
             yield from entries_to_export(self._table)
         finally:
@@ -161,11 +161,11 @@ class _ThisServer(Orbit):
 
 
 def _reconsidered(principal: Principal, queue_ids: dict[str, str], row: Row, answer: Answer) -> Answer:
-    """Take back a refusal that a further request resolves."""
+    """Take back a refusal if the queue was only just deleted, or if the key's task is the same call in another form."""
     if row.request is None:
         return answer
     if answer.queue_is_deleted and queue_of(row.request) in queue_ids:
-        return Answer(Status.WAITING)  # It was deleted during this round. The next round creates it again.
+        return Answer(Status.WAITING)  # The next round creates the queue again.
     if answer.code == "IDEMPOTENCY_CONFLICT":
         task_id = same_call(principal, queue_ids, str(row.members["key"]), row.request)
         return answer if task_id is None else Answer(Status.DONE, task_id)

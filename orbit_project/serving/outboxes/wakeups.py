@@ -34,7 +34,8 @@ class WakeUp(threading.Event):
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for a datagram, the event or the timeout. Return False after a timeout.
 
-        Wake-ups are at least `GATHER_SECONDS` apart, so that a stream forms batches, unless one `follows_single`.
+        Wake-ups are at least `GATHER_SECONDS` apart, so that a stream of entries forms batches. After a round with a
+        single row, a batch is unlikely, so there is no pause.
         """
         self.was_woken = False
         if not self._listener.listen():  # The socket's name is not available, as when another relay has it.
@@ -42,7 +43,7 @@ class WakeUp(threading.Event):
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         if not self.follows_single:
             super().wait(self._woken_at + GATHER_SECONDS - time.monotonic())
-        if self._listener.wait(deadline - time.monotonic(), self):  # Setting this event ends the wait.
+        if self._listener.wait(deadline - time.monotonic(), self):
             self._listener.clear()  # Discards further datagrams, because one round serves them all.
             self._woken_at = time.monotonic()
             self.was_woken = True

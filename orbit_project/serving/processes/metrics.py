@@ -1,4 +1,6 @@
-"""Copies the `process_…` metrics into the shared files, because prometheus_client only computes them on demand."""
+"""Copies the `process_…` metrics into the files from which prometheus_client sums all processes. It otherwise computes
+them only on demand.
+"""
 
 from typing import Final
 

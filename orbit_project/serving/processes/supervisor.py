@@ -2,9 +2,9 @@
 
 Each is a complete node, and drains itself after SIGTERM or the supervisor's death.
 
-A channel to each process carries connections and heartbeats. The supervisor sends one byte with the descriptor of each
-connection. Connections that a process has not taken when it exits go to another. End of stream means that the other
-side has exited.
+A socket pair links the supervisor's `Sender` to each process's `Receiver`. It carries one byte with the descriptor of
+each connection, and reports in return. Connections that a process has not taken when it exits go to another. End of
+stream means that the other side has exited.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from orbit_project.serving import telemetry
 from orbit_project.serving.server_limits import LISTEN_BACKLOG
 from tasks_app.contract.stop_signals import on_stop_signal
 
-ACCEPTS_AT_ONCE = 64  # After this many connections, `_accept` lets the event loop do other work.
+ACCEPTS_AT_ONCE = 64
 CHECK_SECONDS = 5.0
 # A process's silence is counted in checks, not seconds, so that suspending the machine does not get it killed.
 MISSED_CHECKS_MAX = 12
@@ -52,7 +52,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
 
     async def run(self, processes: int) -> bool:
-        """Serve until SIGTERM or SIGINT; False if one of the processes could never start."""
+        """Returns False if one of the processes could never start."""
         on_stop_signal(asyncio.get_running_loop(), self._stop)
         self._listener.setblocking(False)
         with self._listener, tempfile.TemporaryDirectory(prefix="orbit-metrics-") as metrics:
@@ -60,8 +60,6 @@ class Supervisor:
             await asyncio.gather(*(self._supervise(number, metrics) for number in range(1, processes + 1)))
             watching.cancel()
         return not self._has_failed
-
-    # -- Processes
 
     async def _supervise(self, number: int, metrics: str) -> None:
         clock = asyncio.get_running_loop().time
@@ -83,7 +81,7 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), delay)
 
     async def _run(self, number: int, metrics: str) -> tuple[int, bool]:
-        """Runs a process until it exits. Returns its status (errno if it cannot start) and whether it became ready."""
+        """Returns the process's exit status (errno if it cannot start) and whether it became ready."""
         try:
             sender, process = await self._start(number, metrics)
         except OSError as error:
@@ -150,8 +148,6 @@ class Supervisor:
     def _signal_all(self, signal_number: signal.Signals) -> None:
         for process in self._children.values():
             _signal(process, signal_number)
-
-    # -- Connections
 
     def _accept_again(self) -> None:
         self._listener.listen(LISTEN_BACKLOG)

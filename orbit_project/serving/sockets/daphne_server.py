@@ -120,8 +120,6 @@ class OrbitServer(Server):
     def _connections(self) -> list[OrbitChannel | OrbitWebSocket]:
         return [*self.channels, *self.websockets]
 
-    # -- Start and stop
-
     def listen(self, listener: socket.socket) -> None:
         # The reactor duplicates the descriptor, so this one is closed. The duplicate shares the non-blocking flag.
         with listener:
@@ -132,7 +130,7 @@ class OrbitServer(Server):
             self._port.startListening()
 
     def take_from(self, receiver: Receiver, *, on_gone: Callable[[], None]) -> None:
-        """Serve the connections that a supervisor accepts. `on_gone` is called when the supervisor has ended."""
+        """Serves the connections that a supervisor accepts, and calls `on_gone` when it has ended."""
         factory = OrbitFactory(self)
 
         def take() -> None:
@@ -198,8 +196,6 @@ class OrbitServer(Server):
             min(idle, key=lambda channel: channel.waiting_since).transport.abortConnection()
         return bool(idle)
 
-    # -- WebSockets
-
     def upgrade(self, request: OrbitRequest) -> None:
         channel: OrbitChannel = request.channel
         protocol = self._ws_factory.buildProtocol(channel.getPeer())
@@ -220,10 +216,9 @@ class OrbitServer(Server):
         transport.resumeProducing()
 
     def protocol_connected(self, protocol: OrbitWebSocket) -> None:
-        """Daphne calls this at the start of a handshake. It does nothing, because `upgrade` tracks the connection."""
+        """Does nothing, because `upgrade` tracks the connection."""
 
     def protocol_disconnected(self, protocol: OrbitWebSocket) -> None:
-        """Gives the application a short time to exit."""
         task = self._applications.get(protocol)
         if task is not None and not task.done():
             LOOP.call_later(APPLICATION_CLOSE_SECONDS, task.cancel)

@@ -1,7 +1,8 @@
 """HTTP/1.1 connections: Twisted's channel and request, with limits that apply before authentication.
 
-Daphne would buffer any body, and wait for slow clients indefinitely. A large response is *spooled*: sent from a
-temporary file. If it is *streamed*, a thread is still appending to that file.
+Daphne would buffer any body, and wait for slow clients indefinitely. A complete `OrbitRequest` is the exchange that the
+front answers. A large response is *spooled*: sent from a temporary file. If it is *streamed*, a thread is still
+appending to that file.
 """
 
 import re
@@ -39,8 +40,6 @@ def _body_bytes_max(path: bytes) -> int:
 
 
 class HttpServer(Protocol):
-    """What a request needs of the server that has accepted its connection."""
-
     trusted_proxies: Sequence[Network]
     front: Callable[[OrbitRequest], None]
     is_draining: bool
@@ -68,8 +67,6 @@ class OrbitRequest(http.Request):
         self._response_headers: dict[str, str] = {}
         self._file: IO[bytes] | None = None
         self._is_file_growing = False
-
-    # -- Receiving
 
     def parseCookies(self) -> None:
         """Does nothing, because Django parses the cookies."""
@@ -118,8 +115,6 @@ class OrbitRequest(http.Request):
     def release_upload(self) -> None:
         self.server.uploads_bytes -= self._body_bytes
         self._body_bytes = 0
-
-    # -- The exchange
 
     def identify(self, owner: TokenOwner | None) -> str:
         self._owner = owner
@@ -232,7 +227,7 @@ class OrbitRequest(http.Request):
 
 
 class OrbitChannel(http.HTTPChannel):
-    """One HTTP connection. It has one deadline at a time, and none while a complete request is being answered."""
+    """A channel has one deadline at a time, and none while a complete request is being answered."""
 
     requestFactory = OrbitRequest
     transport: Any  # None after a WebSocket upgrade
@@ -249,8 +244,6 @@ class OrbitChannel(http.HTTPChannel):
         self._deadline: float | None = self._request_at + server_limits.HEAD_SECONDS
         self._paused_at = 0.0
         self._lingered_bytes = 0
-
-    # -- Connection lifecycle
 
     def connectionMade(self) -> None:
         super().connectionMade()
@@ -271,8 +264,6 @@ class OrbitChannel(http.HTTPChannel):
         # removed.
         transport.unregisterProducer()
         return transport
-
-    # -- Reading
 
     def dataReceived(self, data: bytes) -> None:
         if self.is_refused:
@@ -322,8 +313,6 @@ class OrbitChannel(http.HTTPChannel):
         self._deadline = self.waiting_since + server_limits.KEEP_ALIVE_SECONDS
         super().requestDone(request)  # continues with pipelined requests
 
-    # -- Refusing
-
     def refuse(self, refusal: Refusal) -> None:
         """Responds before the request is complete.
 
@@ -359,8 +348,6 @@ class OrbitChannel(http.HTTPChannel):
         """Keeps Twisted from asking for the body of a request that `gotLength` has refused."""
         if not self.is_refused:
             super()._send100Continue()
-
-    # -- Timeouts
 
     def check(self, now: float) -> None:
         if self.is_write_paused and now - self._paused_at > server_limits.UNREAD_RESPONSE_SECONDS:

@@ -1,5 +1,7 @@
 """Adds limits, timeouts and flow control to Daphne's WebSocket protocol, so that no peer can exhaust the server.
 
+Received messages wait for the application in an `Inbox`. While that is full, the socket is not read.
+
 `ReadReceipts` learns how much the peer has read. Kernels and proxies buffer megabytes, so a writable socket does not
 mean that a new message would arrive soon. Each ping carries the number of bytes that were sent before it, and the pong
 repeats that number.
@@ -31,8 +33,6 @@ FIRST_PONG_SECONDS = 2.0  # Without a first pong in this time, the peer is assum
 
 
 class WebSocketServer(Protocol):
-    """What a connection needs of the server that has accepted it."""
-
     silence_seconds: float
     websockets: set[OrbitWebSocket]
 
@@ -87,8 +87,6 @@ class OrbitWebSocket(WebSocketProtocol):
         self._closed_by_server: tuple[int, str] | None = None  # the first code and reason, unless the peer was first
         self.receipts = ReadReceipts(self.sendPing)
 
-    # -- Handshake
-
     def sendHttpErrorResponse(self, code: int, reason: str, responseHeaders: Any = None) -> None:
         headers = [(str(name), str(value)) for name, value in responseHeaders or ()]
         error = InvalidArgument(reason) if code < 500 else Unavailable(reason)
@@ -108,12 +106,10 @@ class OrbitWebSocket(WebSocketProtocol):
         self.sendData(refusal.encode())
         self.dropConnection(abort=False)
 
-    # -- Connection lifecycle
-
     def onOpen(self) -> None:
         super().onOpen()
         self.last_activity_at = self.last_ping_at = time.monotonic()
-        self.transport.registerProducer(self, True)  # True means that the transport may pause and resume it.
+        self.transport.registerProducer(self, True)
 
     def connectionLost(self, reason: Any = None) -> None:
         self.is_disconnected = True
@@ -143,8 +139,6 @@ class OrbitWebSocket(WebSocketProtocol):
         elif now - self.last_ping_at >= limits.PING_SECONDS:
             self.last_ping_at = now
             self.receipts.ping()
-
-    # -- Reading
 
     def onFrameEnd(self) -> Any:
         # Whole frames count, pongs included; a frame that trickles in does not.
@@ -221,8 +215,6 @@ class OrbitWebSocket(WebSocketProtocol):
         self._closed_by_server = self._closed_by_server or (CLOSE_DROPPED, reason)
         telemetry.websocket_aborted(self.caller.address, reason)
         self.dropConnection(abort=True)
-
-    # -- Messages of the application
 
     async def send(self, message: dict[str, Any]) -> None:
         kind = message["type"]

@@ -62,7 +62,7 @@ class Subscribers:
         self._waits.drain()
 
     async def stop(self) -> None:
-        """Does nothing. The node closes the remaining sockets."""
+        """The node closes the remaining sockets."""
 
     @asynccontextmanager
     async def admitted(self, subscription: Subscription) -> AsyncIterator[None]:
@@ -93,7 +93,7 @@ class Subscribers:
         return outcome
 
     async def _read_group(self, key: Hashable, application_id: str) -> Outcomes:
-        """Reads for a group. An application's groups take turns, which leaves threads for its requests."""
+        """An application's groups take turns, which leaves threads for its requests."""
         async with self._read_locks.setdefault(application_id, asyncio.Lock()):
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)

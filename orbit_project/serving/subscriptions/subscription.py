@@ -1,4 +1,8 @@
-"""Parses a subscriber's request, and selects its messages from the pages of the feed."""
+"""Parses a subscriber's request, and selects its messages from the pages of the feed.
+
+A subscriber must get every entry from the time `complete_from`. If retention has deleted an unread one, that is a
+*gap*, which ends the subscription.
+"""
 
 import time
 from collections.abc import Sequence
@@ -34,7 +38,7 @@ class Page:
         self._messages: dict[Start, str] = {}
 
     def message(self, entry: Event | Notification, since: int, complete_from: int) -> str:
-        """The message's cursor includes the two times, so it is cached for each pair."""
+        """Subscribers with the same cursor share one encoded message."""
         assert entry.position is not None
         start = Start(Place(entry.position, since), complete_from)
         if start not in self._messages:
@@ -43,7 +47,7 @@ class Page:
 
 
 class Subscription:
-    """What one subscriber asked for, and how far it has read. Create it and call `advance` in a thread."""
+    """Create it and call `advance` in a thread."""
 
     def __init__(self, token: str, query_string: str) -> None:
         self.principal = authenticate(token)
@@ -84,7 +88,8 @@ class Subscription:
         self.place = Place(max(position, page.end), since)
         self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
         if not self.with_events and not self.is_behind:
-            # A client may test its cursor with `GET /v1/events`. The events that it has declined are no gap.
+            # Deleted events that this subscriber declined must not count as a gap if it passes its cursor to `GET
+            # /v1/events`.
             self._complete_from = max(self._complete_from, event_feed.start_of_day(process_now_us()))
         if self.are_depths_due:
             messages += self._changed_depths()

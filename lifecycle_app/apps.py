@@ -7,6 +7,6 @@ class LifecycleAppConfig(AppConfig):
     verbose_name = _("Lifecycle")
 
     def ready(self) -> None:
-        from lifecycle_app.domain import upkeep  # the models are not loaded until now
+        from lifecycle_app.domain import upkeep
 
         upkeep.register()

@@ -38,10 +38,7 @@ class WebSocketTransport:
 
 
 class _Refused(Exception):
-    """Refuses the handshake. The arguments are those of `WebSocketTransport.close`.
-
-    The socket has not been accepted yet, so the ASGI server turns the close code into an HTTP status.
-    """
+    """Has the arguments of `WebSocketTransport.close`. Before the accept, the close code becomes an HTTP status."""
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:

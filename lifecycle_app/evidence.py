@@ -40,7 +40,6 @@ def with_entry(evidence: str | None, kind: Kind, at_us: int, facts: Facts) -> st
 
 
 def may_have_lost_entries(entries: Sequence[Facts]) -> bool:
-    """Whether a kind has reached its limit, so that older entries of it may have been dropped."""
     return any(sum(entry["kind"] == kind for entry in entries) >= kept for kind, kept in _KEPT.items())
 
 

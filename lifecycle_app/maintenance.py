@@ -1,6 +1,7 @@
 """Runs the lifecycle's periodic work: heartbeats, recovery and notifications.
 
-Every process that may submit a download needs a heartbeat and the recovery.
+Every process that may submit a download needs a heartbeat and the recovery. Its first heartbeat takes its *name*, the
+node id, from any earlier process. That process is then *fenced*: its heartbeats are no longer recorded.
 """
 
 import threading
@@ -59,7 +60,7 @@ def _beat_and_sweep(owner: Owner) -> None:
 
 
 class LifecycleMaintenance:
-    """The periodic loops of a server. Call `recover_first()` once, then `start()`."""
+    """Call `recover_first()` once, then `start()`."""
 
     def __init__(
         self,
@@ -105,9 +106,8 @@ class LifecycleMaintenance:
             self._beat(NodeState.STOPPED)
 
     def problem(self) -> str | None:
-        """Returns why the server is not ready, if the database refuses its heartbeats or does not commit them.
-
-        `/readyz` needs this because its own query commits nothing, and so succeeds even then.
+        """Returns why the server is not ready, if the database does not commit its heartbeats. `/readyz` cannot tell
+        that, because its own query commits nothing.
         """
         if self._refused is None and self._is_commit_overdue():
             return f"the database has not committed this node's heartbeat within {COMMIT_SECONDS_MAX:.0f} seconds"

@@ -14,9 +14,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 
 
 class LifecyclePart:
-    """The lifecycle app's part of a server process. It runs on the event loop.
-
-    `node_address` is where storage nodes connect over TCP, or None for WebSocket only. With `shares_address`, other
+    """`node_address` is where storage nodes connect over TCP, or None for WebSocket only. With `shares_address`, other
     processes of this server listen there too.
     """
 
@@ -59,7 +57,7 @@ class LifecyclePart:
         self._maintenance.start()
 
     def begin_drain(self) -> None:
-        """Does nothing. Storage nodes stay connected and keep reporting until shutdown, then reconnect elsewhere."""
+        """Storage nodes keep reporting until shutdown, and then reconnect elsewhere."""
 
     async def stop(self) -> None:
         if self.gateway is not None:

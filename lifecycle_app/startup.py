@@ -1,4 +1,4 @@
-"""Enforces the order in which a process starts: recovery before connections, connections before deliveries.
+"""Enforces the order in which a process starts: setup (`bound`), recovery, connections, and then deliveries.
 
 If recovery fails, storage nodes may connect, but get no commands until a later run succeeds. `/readyz` says so.
 """
@@ -7,7 +7,7 @@ from enum import IntEnum
 
 
 class StartOrderViolation(Exception):
-    """A startup step ran out of order. This is a bug in the caller."""
+    """A startup step ran out of order."""
 
 
 class Step(IntEnum):

@@ -70,13 +70,13 @@ class LookupResult:
 
 class Upstream(Protocol):
     def prepare(self, gid: int) -> Prepared:
-        """Read-only. Raises UpstreamFailed with the upstream's answer in `details`."""
+        """Raises UpstreamFailed with the upstream's answer in `details`."""
 
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:
-        """One request with a side effect; called once in the life of an intent."""
+        """Called once for each generation."""
 
     def lookup(self, gid: int) -> LookupResult:
-        """Read-only: does the upstream know a submission of this gid? Raises UpstreamFailed when it cannot say."""
+        """Raises UpstreamFailed if the upstream cannot say whether it has the gid."""
 
 
 @dataclass(frozen=True)
@@ -209,7 +209,7 @@ class UpstreamLimiter:
 
     @contextmanager
     def slot(self) -> Iterator[None]:
-        """Holds one slot for the duration of the block. Raises Unavailable if none will be free soon."""
+        """Raises Unavailable if no slot will be free soon."""
         call = object()
         with self._freed:
             self._wait_for_slot()

@@ -63,9 +63,8 @@ _VALUES: dict[tuple[str, object], StrOrPromise] = {
 
 
 class DecisionForm(ReasonForm):
-    """The confirmation form of one decision. `_action` makes a subclass that sets `decision` and `check`.
-
-    `check` is a statement that the operator must tick, or empty if the decision changes nothing.
+    """`_action` makes a subclass for each `decision`. Its `check` is a statement that the operator must tick, or empty
+    if the decision changes nothing.
     """
 
     field_order = ("checked", "reason")

@@ -51,7 +51,7 @@ class Generation:
     operation_id: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
     def create(self, upstream: Upstream | None) -> IntentState:
-        """Submits the gid to the upstream once, and returns the resulting state: SUBMITTED or UNKNOWN.
+        """Returns SUBMITTED or UNKNOWN.
 
         After UpstreamFailed or Unavailable, nothing was submitted. FailedPrecondition means that an operator resolved
         the intent differently during the call.
@@ -134,10 +134,8 @@ class Generation:
         return existing
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
-        """Prepares the submission, commits SUBMITTING, and submits.
-
-        Returns None, and submits nothing, if this process stalls during or after the commit. Another server may by then
-        have taken it for dead and made the intent UNKNOWN, and an operator may have marked it as not submitted.
+        """Returns None, and submits nothing, if this process stalls during or after the commit of SUBMITTING. Another
+        server may by then have made the intent UNKNOWN, and an operator may have marked it as not submitted.
         """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")
@@ -155,7 +153,7 @@ class Generation:
             return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
 
     def _begin_submit(self, prepared: Prepared) -> bool:
-        """Commits SUBMITTING. Returns False if the reservation was lost; the upstream must not be called then."""
+        """Returns False if the reservation was lost; the upstream must not be called then."""
 
         def run(tx: Tx) -> bool:
             intent = self._locked(IntentState.RESERVED)

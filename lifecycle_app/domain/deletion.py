@@ -19,10 +19,7 @@ from tasks_app.errors import FailedPrecondition, NotFound
 
 
 def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
-    """Marks the intent as DELETE_PENDING.
-
-    A repeated request keeps the same delete id, and makes the node try again if it has reported a failure.
-    """
+    """A repeated request keeps the same delete id, and makes the node try again if it has reported a failure."""
 
     def run(tx: Tx) -> None:
         intent = transitions.lock_intent(namespace_id, gid)
@@ -61,7 +58,9 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
 
 
 def _require_known_holder(task: LifecycleTask) -> None:
-    """A node without the files of an imported download would confirm the deletion, and they would stay on another."""
+    """The command must reach the node that has the files. Any other would confirm the deletion, and the files would
+    stay.
+    """
     if task.storage_node_id is None and StorageNode.objects.filter(namespace_id=task.namespace_id).count() > 1:
         reason = "no storage node has reported it yet"
         raise FailedPrecondition.about("gid", reason, f"the imported download cannot be deleted: {reason}")

@@ -38,7 +38,7 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
 
 
 def _waiting_in(namespace_ids: Collection[str]) -> QuerySet[LifecycleTask]:
-    """Selects these namespaces' rows that wait for delivery, without reading their other rows."""
+    """Selects the waiting rows without reading these namespaces' other rows."""
     return _WAITING.alias(opaque_namespace=Opaque(F("namespace_id"))).filter(opaque_namespace__in=namespace_ids)
 
 
@@ -48,7 +48,8 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state not in COMMANDS:
             continue
-        # The load is read once, after the first lock, so that it includes another process's assignments.
+        # The nodes' unfinished rows are counted after the first lock, so that another process's assignments are
+        # included.
         if load is None:
             load = unfinished_rows(tx, namespace_id)
         if not load:
@@ -83,10 +84,9 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
 
 
 def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Command]:
-    """Returns the commands to send on this connection, after marking them as sent and committing.
+    """Marks the commands as sent on this connection, and returns them after the commit.
 
-    A node with the legacy protocol is sent no operation id, so its reports have none either. The intent is therefore
-    marked `legacy`, which lets such reports apply to it.
+    A legacy node's reports have no operation id, so the intent is marked `legacy`, which lets them apply.
     """
     rows = _WAITING.filter(storage_node_id=Opaque(connected.storage_node_id))
     unsent = rows.exclude(sent_connection_id=connected.connection_id)
@@ -115,8 +115,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         return commands
 
     def retry_after_lost_commit() -> list[Command]:
-        # If the commit took effect, the rows are marked as sent although nothing was sent. Without `include_sent`, the
-        # retry would skip them, and their commands would wait for the node's next connection.
+        # If the commit took effect, the rows are marked as sent although nothing was sent.
         return run_transaction(partial(run, include_sent=True))
 
     commands = run_transaction(run, on_unknown=retry_after_lost_commit)

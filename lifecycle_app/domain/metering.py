@@ -17,7 +17,7 @@ from tasks_app.models import Namespace
 
 
 class WeekRowMissing(Exception):
-    """The requester has no row for this week yet. Call `ensure_week`, then retry."""
+    """Call `ensure_week`, then retry."""
 
 
 def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
@@ -74,7 +74,7 @@ def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:
 
 
 def iso_week(at_us: int) -> str:
-    """The ISO week in UTC, such as `2026-W48`; at a year's end the year is that of the week, not of the day."""
+    """At a year's end, the year is that of the ISO week, not of the day."""
     year, week, _ = to_datetime(at_us).isocalendar()
     return f"{year:04d}-W{week:02d}"
 

@@ -71,8 +71,8 @@ def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], 
 
 
 def _id_after(previous: str | None, now_us: int) -> str:
-    """An id made from `now_us` may not sort after `previous`, because the clock was read before the wait for the
-    lock.
+    """Returns an id that sorts after `previous`. One made from `now_us` may not, because the clock was read before the
+    wait for the lock.
     """
     new_id = ids.new_id(now_us)
     if previous is None or new_id > previous:

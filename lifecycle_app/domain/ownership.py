@@ -63,7 +63,8 @@ def beat(
             if node is not None and not take_name:
                 return False
             columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
-            # After a restore from a backup, inquiries may be open that no worker could answer while no server ran.
+            # No worker could answer the inquiries left by a restore while no server ran, so they must not count as
+            # overdue.
             start_waiting_for_workers(tx)
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)
@@ -89,7 +90,7 @@ def retire_silent_nodes() -> None:
 
 @contextmanager
 def in_flight(operation_id: str) -> Iterator[None]:
-    """Marks an operation as one that a thread of this process is working on, so that recovery leaves it alone."""
+    """Keeps recovery from an operation that this process is working on."""
     _in_flight.add(operation_id)
     try:
         yield

@@ -62,7 +62,7 @@ def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Ups
 
 
 def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> LookupResult | None:
-    """Applies a decision. For LOOKUP, returns the upstream's answer."""
+    """For LOOKUP, returns the upstream's answer."""
     if not verdict.reason.strip():
         raise InvalidArgument.field("reason", "must not be empty")
     if len(verdict.reason) > REASON_LENGTH_MAX:
@@ -88,7 +88,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         crash_points.point("lifecycle.reconcile.before_commit")
 
     def retry_unless_committed(tx: Tx) -> None:
-        """Handles a lost COMMIT response. An audit entry with `decision_id` proves that the first try committed."""
+        """An audit entry with `decision_id` proves that the first try committed."""
         transitions.lock_intent(verdict.namespace_id, verdict.gid)
         entries = AuditEntry.objects.filter(
             namespace_id=verdict.namespace_id,
@@ -149,7 +149,7 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
         transitions.write_audit(tx, intent, context)
         crash_points.point("lifecycle.lookup.before_commit")
 
-    # If the response to COMMIT is lost, the transaction is repeated. At worst, the answer is in the evidence twice.
+    # At worst, a repeat puts the answer in the evidence twice.
     run_transaction(run, on_unknown=lambda: run_transaction(run))
     crash_points.point("lifecycle.lookup.committed")
     return looked_up

@@ -48,7 +48,7 @@ def has_intents() -> bool:
 
 
 def _has_open_intents() -> bool:
-    # Most installations never have one, and building an ORM query would cost more than running it.
+    # Most installations never have one, so raw SQL saves the cost of building an ORM query on every sweep.
     with reading() as tx:
         sql = "SELECT 1 FROM orbit_operation_intent WHERE state IN (%s, %s) LIMIT 1"
         return bool(tx.rows(sql, [state.value for state in _OPEN]))

@@ -109,8 +109,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
 def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, OperationIntent], dict[int, LifecycleTask]]:
     intents = _lock_by_gid(OperationIntent, namespace_id, gids)
     tasks = _lock_by_gid(LifecycleTask, namespace_id, gids)
-    # The first read locked nothing for a gid without an intent. Another transaction may have added that intent while
-    # this one waited for the lock on the row, so the missing intents are read again.
+    # A missing intent cannot be locked, and another transaction may have added it while this one waited for the row.
     intents |= _lock_by_gid(OperationIntent, namespace_id, sorted(tasks.keys() - intents.keys()))
     return intents, tasks
 
@@ -137,7 +136,6 @@ def _facts(node: Connected, entry: ReportedTask, revision: int | None) -> eviden
     facts = {
         "storage_node": node.name,
         "revision": revision,
-        # This fact is recorded only when it is false, because None is left out below.
         "names_operation": False if entry.operation_id is None else None,
         "status": entry.status,
         "progress": entry.progress,

@@ -108,8 +108,8 @@ def disconnected(connected: Connected) -> None:
 def clear_stale_connections(owner: Owner, connections: Collection[Connected]) -> None:
     """Marks as closed the connections that the database lists for this process but that it does not hold.
 
-    A connection stays listed if the database was unreachable when it closed, or if the response to COMMIT was lost when
-    it opened. New downloads would then be assigned to a disconnected storage node.
+    That happens after a database outage or a lost COMMIT response. New downloads would otherwise be assigned to a
+    disconnected storage node.
     """
     own = StorageNode.objects.filter(orbit_node_id=owner.node_id, orbit_incarnation=owner.incarnation)
     with reading() as tx:
@@ -142,9 +142,8 @@ def without_credential(connections: Collection[Connected]) -> set[Connected]:
 
 
 def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Annotates storage nodes with `is_connected`: the node has a connection to an Orbit node that is alive.
-
-    The heartbeat is checked because a process that was killed has not recorded the end of its connections.
+    """Annotates `is_connected`. The server's heartbeat is checked, because a killed process has not recorded the end of
+    its connections.
     """
     alive_since = tx.now_us - OWNER_SILENCE_SECONDS_MAX * US_PER_SECOND
     holder = Node.objects.filter(

@@ -31,11 +31,11 @@ DATABASE_ERRORS = (Error, CommitOutcomeUnknown)
 
 
 class IllegalMove(Exception):
-    """A transition that the state table does not allow. This is a bug in the caller."""
+    """A transition that the state table does not allow."""
 
 
 class StaleGuard(Exception):
-    """A guarded update missed a row although it was locked. The transaction is rolled back."""
+    """A guarded update missed a row although it was locked."""
 
 
 @dataclass(frozen=True)
@@ -71,9 +71,7 @@ def reserve(
     operation_id: str,
     owner: Owner,
 ) -> None:
-    """Starts a generation for a new row, in the state RESERVED.
-
-    If the gid has a tombstone, that intent is reused. Its old values are kept in the column `tombstone` until the
+    """Starts a generation. A gid's tombstone is reused, and its old values are kept in the column `tombstone` until the
     outcome is certain, so that `release` can restore them.
     """
     columns = {"operation_id": operation_id, "owner_node_id": owner.node_id, "owner_incarnation": owner.incarnation}
@@ -95,7 +93,7 @@ def reserve(
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
-    """Creates the intent of an imported row, which the caller has locked. It counts as submitted, and adds no usage."""
+    """The caller has locked the imported row. Its intent counts as submitted, and adds no usage."""
     return _insert(
         tx,
         task,
@@ -127,10 +125,7 @@ def mark_unknown(
 
 
 def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
-    """Removes a generation that certainly did not reach the upstream, and its row.
-
-    If there was a previous generation, its tombstone is restored.
-    """
+    """Removes a generation and its row, and restores the previous generation's tombstone, if any."""
     if intent.state not in NOT_CERTAIN:
         raise IllegalMove(f"an intent in state {intent.state} cannot be released")
     _remove_task(intent)
@@ -210,7 +205,7 @@ class ReportedRows:
     def move(
         self, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, progress: int, last_revision: int
     ) -> None:
-        """Records a row's new values. The objects change at once, so that later entries of the report see them."""
+        """The objects change at once, so that later entries of the report see the new values."""
         self._rows.setdefault(task.gid, _ReportedRow(intent, task, intent.last_revision, task.status))
         if task.status != status:
             self._notifications.append((intent, status))

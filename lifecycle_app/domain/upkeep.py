@@ -50,10 +50,8 @@ def register() -> None:
 
 
 def _delivered_notifications() -> retention.Kind:
-    """Returns the retention rule for notifications.
-
-    An undelivered notification is kept, and so are the later ones of the same download. Otherwise a reader of the feed
-    would take the undelivered status for the final one.
+    """An undelivered notification is kept, and so are the later ones of the same download. Otherwise a reader of the
+    feed would take the undelivered status for the final one.
     """
     # COUNT skips NULL, and `next_attempt_at` is NULL if there is nothing left to deliver.
     all_delivered = (

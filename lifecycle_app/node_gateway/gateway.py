@@ -49,7 +49,7 @@ _NOT_READING = CloseReason.TIMEOUT, "the storage node is not reading its message
 
 
 class NodeGateway:
-    """The storage node connections of this process. A connection is *identified* once its node has authenticated."""
+    """A connection is *identified* once its node has authenticated."""
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
 
@@ -76,7 +76,7 @@ class NodeGateway:
         self._stopping = threading.Event()
 
     def open(self) -> None:
-        """Starts delivery and accepts connections. Raises StartOrderViolation before recovery was tried."""
+        """Raises StartOrderViolation before recovery was tried."""
         self.order.connections_begin()
         threading.Thread(target=self._deliver_until_stopped, name="orbit-deliver", daemon=True).start()
         NodeGateway.current = self
@@ -144,9 +144,8 @@ class NodeGateway:
             self._close_one_if_over_limit(connection)
 
     def _close_one_if_over_limit(self, newcomer: NodeConnection) -> None:
-        """Closes the newest connection of the namespace that has the most, if there are too many. Hold the lock.
-
-        If several namespaces tie, `newcomer` is closed in preference to an established connection.
+        """Closes the newest connection of the namespace that has the most, and `newcomer` in a tie. The caller holds
+        the lock.
         """
         groups = list(self._by_namespace().values())
         if sum(map(len, groups)) > self.connections_max:
@@ -161,9 +160,8 @@ class NodeGateway:
                 del self._identified[connected.storage_node_id]
 
     def set_buffered(self, connection: NodeConnection, count: int) -> None:
-        """Records how many bytes of incomplete frames a connection has buffered.
-
-        If the total is too high, the connection with the most is closed. A legitimate frame completes quickly.
+        """Limits the total bytes of incomplete frames, by closing the connection with the most. A legitimate frame
+        completes quickly.
         """
         with self._lock:
             self._held_bytes += count - self._buffered.pop(connection, 0)
@@ -183,8 +181,8 @@ class NodeGateway:
         self._delivery_needed.wait()
         checked_at = 0.0
         while not self._stopping.is_set():
-            # Normally the event DELIVER ends the wait early. Each new connection sets it, and each round covers all
-            # connections, so many reconnects cause much work. Under overload, only a stop therefore ends the wait.
+            # Each new connection sets DELIVER, and each round covers all connections, so many reconnects cause much
+            # work. Under overload, DELIVER is therefore ignored.
             wakeup = self._stopping if self._load.is_heavy else wakeups.DELIVER
             wakeup.wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
@@ -203,7 +201,6 @@ class NodeGateway:
                 self._stopping.wait(limits.DELIVERY_SCAN_SECONDS)
 
     def deliver_once(self) -> None:
-        """Sends pending commands to this process's storage nodes. Does nothing until recovery has succeeded."""
         ready = {}
         for connected, connection in self.identified().items():
             if connection.protocol and not connection.has_unsent_commands:
@@ -244,10 +241,8 @@ class Transport(Protocol):
 
 
 class NodeConnection:
-    """One connection of a storage node, over either transport.
-
-    `principal` authenticated the transport. If it is None, the identity frame authenticates the node.
-    `whole_messages` is true for a WebSocket, where each chunk of data must consist of whole frames.
+    """If `principal` is None, the identity frame authenticates the node. `whole_messages` is true for a WebSocket,
+    where each chunk of data must consist of whole frames.
     """
 
     def __init__(
@@ -282,7 +277,7 @@ class NodeConnection:
         return self._session.protocol
 
     def deliver(self, commands: Sequence[Command]) -> None:
-        """Sends commands. The caller has already recorded in the database that this connection sends them."""
+        """The caller has already recorded in the database that this connection sends the commands."""
         self.has_unsent_commands = True
         self._spawn_threadsafe(lambda: self._send_commands(commands))
 
@@ -382,7 +377,7 @@ class NodeConnection:
         return []
 
     async def _reported(self, connected: Connected, report: TaskReport) -> None:
-        """Applies a report, then acknowledges it. One that was not committed gets no answer and is sent again."""
+        """A report that was not committed gets no answer, so the node sends it again."""
         result = await self._run(lambda: reporting.apply_report(connected, report))
         telemetry.REPORTS.labels(result=result or "NOT_COMMITTED").inc()
         if result is not None and report.report_id is not None:

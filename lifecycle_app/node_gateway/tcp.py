@@ -52,7 +52,7 @@ class TcpNodeServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, host: str, port: int, *, is_shared: bool = False) -> tuple[str, int]:
-        """Starts listening and returns the address. With `is_shared`, other processes listen on it too."""
+        """With `is_shared`, other processes listen on the address too."""
         if not self._gateway.order.may_connect:
             raise StartOrderViolation("storage nodes cannot connect until recovery is complete")
         self._server = await asyncio.start_server(
@@ -106,7 +106,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
 
 
 def _set_keepalive(writer: asyncio.StreamWriter) -> None:
-    """Turns on TCP keepalive, which notices a vanished node within 10 + 3 x 5 s. The protocol has no heartbeat."""
+    """The protocol has no heartbeat, so TCP must notice a vanished node."""
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -29,7 +29,7 @@ from tasks_app.wire.strict_json import JsonNode, parse_document, parse_leniently
 PROTOCOL_VERSION = 2
 RELIABLE_TASK_FEATURE = "reliable-task-v2"
 
-# Both match up to 19 digits, which is enough for any 64-bit signed integer, without leading zeros.
+# Nineteen digits are enough for any 64-bit signed integer.
 _INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})", re.ASCII)
 _DECIMAL_GID = re.compile(r"[1-9]\d{0,18}", re.ASCII)
 TOKEN_LENGTH_MAX = 512
@@ -136,7 +136,7 @@ class _Members:
                 raise _Invalid(f"has a field whose name is a different spelling of {misspelled[0]}")
 
     def has(self, key: str) -> bool:
-        """Whether the member is present and not null. Serialisers of other languages write unset members as null."""
+        """Serialisers of other languages write unset members as null."""
         return key in self._members and self._members[key].kind != "null"
 
     def node(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonNode:
@@ -238,7 +238,7 @@ def _status(entry: _Members) -> NodeStatus:
 
 
 class FrameType(IntEnum):
-    """Types 0 to 9 predate version 2 and are frozen: no field may be added."""
+    """Types 0 to 9 belong to the legacy protocol."""
 
     IDENTITY = 0
     DOWNLOAD_POST = 1
@@ -269,7 +269,7 @@ class FrameRefused(Exception):
 
 
 class FrameTooLarge(FrameRefused):
-    """A frame declares a length over its limit. The session then closes with the reason OVERSIZE."""
+    """The session closes with the reason OVERSIZE."""
 
 
 class Frame(NamedTuple):

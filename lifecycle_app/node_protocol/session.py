@@ -36,7 +36,7 @@ class SessionState(Enum):
 
 
 class CloseReason(Enum):
-    """Why a connection ends. The value is the close code for a WebSocket. A TCP connection closes without a code."""
+    """The value is the close code for a WebSocket."""
 
     PROTOCOL = 4400
     UNAUTHENTICATED = 4401
@@ -81,7 +81,7 @@ ALLOWED = {
 
 
 class NodeSession:
-    """The protocol state of one connection. It reads no clock: the caller passes `now`, in monotonic seconds."""
+    """It reads no clock: the caller passes `now`, in monotonic seconds."""
 
     def __init__(self, *, site_name: str, now: float, whole_messages: bool = False) -> None:
         """`whole_messages`: each `receive` is one WebSocket message, which must hold whole frames."""
@@ -131,7 +131,7 @@ class NodeSession:
             self._output += messages.build_ack(report_id, result)
 
     def close(self, reason: CloseReason, detail: str) -> list[Event]:
-        """Ends the session from this side, unless it has ended. Output that was not taken yet is still to be sent."""
+        """Output that was not taken yet must still be sent."""
         if self.state is SessionState.CLOSED:
             return []
         self.state, self.deadline = SessionState.CLOSED, None
@@ -151,7 +151,7 @@ class NodeSession:
         return {SessionState.V2: StorageProtocol.V2, SessionState.LEGACY: StorageProtocol.LEGACY}.get(self.state)
 
     def _read(self) -> list[Event]:
-        """Decodes the buffered frames into events, one at a time, because each can change which frames are allowed."""
+        """Decodes one frame at a time, because each can change which frames are allowed."""
         events: list[Event] = []
         try:
             while self.state in ALLOWED and (frame := self._decoder.next_frame(ALLOWED[self.state])):

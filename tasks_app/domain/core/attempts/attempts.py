@@ -107,7 +107,6 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 
 
 def release_in(ledger: Ledger, items: Sequence[AttemptRef], *, wait: bool) -> list[Result]:
-    """The caller flushes the ledger."""
     tasks = LockedTasks(ledger.tx, {item.task_id for item in items}, wait=wait)
     return [release_one(ledger, tasks, item) for item in items]
 
@@ -118,7 +117,7 @@ def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
             return _move_once(items, wait=wait)
         except starting.BudgetConflict, KeyLimit:
             continue
-    # Every race was lost. Tasks with a rate limit are answered LIMITED, so that the others can start.
+    # Other transactions kept spending the budgets first. Tasks with a rate limit get LIMITED, so that the rest start.
     return _move_once(items, wait=wait, refuse_rate_limited=True)
 
 
@@ -171,11 +170,11 @@ def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
 
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
-    """Returns the changes that delay a task that is claimed and released repeatedly."""
+    """Delays a task that is claimed and released repeatedly."""
     # Every claim raises the fencing token by one, from 0 or from the time of a recovery.
     unstarted_claims = row.fencing_token - (row.restored_at or 0) - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
-    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`.
+    # This reuses the backoff of waits, which is 0 up to `IDLE_RESTARTS_FREE`.
     delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
     if not delay_us:
         return {}

@@ -1,10 +1,12 @@
-"""Ends an attempt, when its worker reports an outcome or its lease expires. `ending_of` decides the task's fate.
+"""Ends an attempt, when its worker reports an outcome or its lease expires.
+
+Here, an `Ending` is the decision of `ending_of`: the next states of the attempt and the task.
 
 A task stores the worker's error or Orbit's own. For example, a task that times out stores the worker's exception if it
 is retried, and ATTEMPT_TIMEOUT if it fails.
 
 The report that a worker's shutdown has ended an attempt is held back until one more lease has passed. A statement or
-request that the attempt had sent may still be running elsewhere, so the task keeps its keys.
+request that the attempt had sent may still be running elsewhere, so the task stays RUNNING and keeps its keys.
 
 A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here, but the
 first of its kind is stored, so that operators can see what happened.
@@ -101,7 +103,7 @@ def _finish_running(
 
 
 def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
-    """Ends the attempt of a locked RUNNING task whose lease has expired."""
+    """The task must be locked and RUNNING."""
     tx = ledger.tx
     assert row.attempt_id is not None
     declarations = declarations or Declarations(tx, [row])
@@ -129,9 +131,6 @@ def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarati
     _record_metrics(ledger.tx, row, item, ending)
     ledger.end_attempt(item.ref.attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
     _end_or_retry(ledger, row, ending, item)
-
-
-# -- Deciding
 
 
 def _decide_ending(
@@ -174,7 +173,7 @@ def _decide_ending(
 
 
 def _may_have_waited(row: TaskRow) -> bool:
-    """Whether an earlier attempt may have ended in a wait. Counting the waits takes a query."""
+    """Attempts that ended in a wait use up no retry. This check usually saves the query that counts them."""
     earlier_attempts = row.attempts - 1
     return earlier_attempts > row.losses
 
@@ -197,9 +196,6 @@ def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     return None
 
 
-# -- Recording
-
-
 def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
     if item.outcome is not Report.LEASE_ENDED:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
@@ -209,7 +205,7 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
 
 
 def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
-    """Adds the snooze's hold, even if this task is canceled or has expired: others may meet the same rate limit."""
+    """A task that *snoozes* asks to run later. Its hold applies even if it ends: others may meet the same limit."""
     until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
     if snooze.hold is Hold.QUEUE:
         ledger.holds.add(row.queue_id, None, until)

@@ -21,7 +21,7 @@ def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
 
 
 def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -> tuple[list[Attempt], int | None]:
-    """Returns attempts, and the number to continue after (None at the end). Raises NotFound, PermissionDenied."""
+    """Returns attempts, and the number to continue after (None at the end)."""
     require_own(principal, task_id)
     # Large reports that do not fit into the page are never loaded.
     later = Attempt.objects.filter(task_id=task_id, number__gt=after or 0).order_by("number")

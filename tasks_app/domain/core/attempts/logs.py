@@ -70,7 +70,6 @@ class AttemptLog:
 
 
 def of_task(principal: Principal, task_id: str) -> list[AttemptLog]:
-    """Returns the logs of the newest attempts, oldest first. Raises NotFound, PermissionDenied."""
     require_own(principal, task_id)
     with reading() as tx:
         rows = tx.rows(

@@ -1,6 +1,7 @@
 """Extends the leases of running attempts and records their progress.
 
-If a task must not end while its worker is still stopping it (`keeps_place`), even a refused renewal extends its lease.
+A task that `keeps_place` must stay RUNNING past its time limit while its code still runs, for example because others
+wait for its key. Its renewal is refused, so that the worker stops it, but still extends its lease.
 """
 
 from collections import Counter

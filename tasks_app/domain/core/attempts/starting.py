@@ -163,9 +163,7 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 
 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
-    """Starts the attempts that may start. A session's results travel in one frame, so a task whose recorded steps no
-    longer fit is answered LIMITED.
-    """
+    """A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED."""
     tx = ledger.tx
     with_steps = _tasks_with_steps(batch.tasks, items)
     too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
@@ -182,7 +180,7 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Starts a finish's successor, or returns None if that could delay or fail the finishes."""
+    """Returns None for a task with steps or a rate limit, whose start could delay or fail the finishes."""
     if _needs_separate_start(batch, item):
         return None
     return _start_one(ledger, batch, item, steps_fit=True)
@@ -271,7 +269,7 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
 
 
 def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
-    """Moves a locked task to RUNNING, and returns the end of its lease."""
+    """Returns the end of the worker's time."""
     now_us, number = ledger.tx.now_us, row.attempts + 1
     row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
     lease_until = lease_end(row, now_us)
@@ -295,7 +293,7 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
 
 def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
-    """Flushes the ledger, and spends the budgets. Raises BudgetConflict or KeyLimit after a lost race."""
+    """Raises BudgetConflict or KeyLimit after a lost race."""
     tx = ledger.tx
     queues_to_spend_from = {
         queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent

@@ -60,7 +60,8 @@ def _error_with_earlier_doubt(row: TaskRow, step_details: str | None) -> str:
 
 
 def _is_looking_for_completion_record(row: TaskRow) -> bool:
-    # A RESTORED inquiry looks for the record only if it has an `ending`. An inquiry is open while it has a `due_at`.
+    # A RESTORED inquiry looks for the record only if it has an `ending`: the state that the task gets if there is none.
+    # An inquiry is open while it has a `due_at`.
     seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
     return Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False).exists()
 

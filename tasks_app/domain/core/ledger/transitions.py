@@ -1,10 +1,12 @@
 """Changes the state of a task. No other module does.
 
-The ledger collects the changes of all tasks in a transaction, and writes them in the documented lock order:
+`move` changes a task's state, `note` changes only other columns, and `also` adds any statement. A flush writes them in
+the documented lock order:
 
     tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> count parts -> applications
 
-The rows of fairness keys are protected by the lock on their queue's row.
+A *count part* is a row in which one server counts a queue's tasks. The rows of fairness keys (`keys`) are protected by
+the lock on their queue's row.
 
 A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued.
 """
@@ -74,7 +76,8 @@ class Ledger:
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
         self.keys = KeyChanges()
         self.holds = Holds()
-        self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
+        # by queue: the unwritten change in running tasks without a fairness key
+        self._keyless_running: Counter[str] = Counter()
         self._reset()
 
     def _reset(self) -> None:
@@ -231,9 +234,9 @@ class Ledger:
         return bool(self._resources or self.sequences) or self._adds_work()
 
     def flush(self, *, is_last: bool = True) -> None:
-        """Writes everything so far. Raises StaleGuard, RunningLimit, NoPermit, QueueFull, ApplicationFull or Restart.
+        """The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
 
-        The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
+        Raises StaleGuard, RunningLimit, NoPermit, QueueFull, ApplicationFull or Restart.
         """
         if self.sequences:
             self._advance_sequences()
@@ -377,7 +380,7 @@ class Ledger:
             self._erase_if_sensitive(task)
 
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
-        """Merges a task's changes. The UPDATE checks the state and token of the first, and this those of later ones."""
+        """Merges a task's changes. The UPDATE guards the first, and this method checks the later ones."""
         update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
         expected_state = update.columns.get("state", update.state)
         expected_token = update.columns.get("fencing_token", update.fencing_token)
@@ -473,7 +476,7 @@ class Ledger:
             self._note_if_claimable(task)
 
     def _note_if_claimable(self, task: TaskRow) -> None:
-        """Adds the task to its fairness key's backlog. One with a resource key joins only when it gets a permit."""
+        """A task with a resource key becomes claimable only when it gets a permit."""
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
@@ -497,7 +500,7 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
 
 
 def _ready_lane(task: TaskRow) -> Lane:
-    """Returns HELD for a task with a resource key. `flush` moves it to KEYED if there is room."""
+    """A task with a resource key is hidden from claims (HELD) until `flush` finds a free permit for it."""
     return Lane.OPEN if task.resource_ref is None else Lane.HELD
 
 

@@ -1,7 +1,8 @@
 """Records the endings that workers follow up, and keeps each until one of them confirms it.
 
-Failures are recorded only for a handler that has a *watch*, a row that expires unless a worker renews it. The other
-kinds are always recorded (docs/internals/decisions/workflows.md).
+A FAILURE is for `on_failure`, a SETTLEMENT (the end of a reconciled task) for `on_settled`, and CELERY for Celery's
+results. Failures are recorded only for a handler that has a *watch*, a row that expires unless a worker renews it. The
+other kinds are always recorded (docs/internals/decisions/workflows.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -48,7 +49,7 @@ def watch(
     after: str | None = None,
     limit: int = ENDINGS_MAX,
 ) -> list[Listed]:
-    """Returns the handlers' oldest unconfirmed endings whose IDs follow `after`, and has their failures recorded.
+    """Renews the handlers' watches, and returns their oldest unconfirmed endings whose IDs follow `after`.
 
     For the kind CELERY, `handlers` are those to leave out, because a task that no worker has can be canceled too.
     """
@@ -66,7 +67,7 @@ def watch(
     if not ranges:
         return []
     with reading() as tx:
-        # One seek for each range. With `handler_ref IN (…)`, each page of a backlog would sort the whole backlog.
+        # Each range is read separately. With `handler_ref IN (…)`, each page would sort the whole backlog.
         starts = [(namespace_id, first, stop, after) for first, stop in ranges]
         select = _select_range(tx, kind, principal.queue_scope, limit)
         rows = tx.rows(*tx.dialect.for_each(select, ("namespace", "first", "stop", "after"), starts))
@@ -132,7 +133,7 @@ def forget_failure(task_id: str) -> None:
 
 
 def record_statements(tx: Tx, events: Sequence[tuple[EventRow, int]], failed_ids: Collection[str]) -> list[Query]:
-    """Builds the statements that record the endings of a flush. They run after the update of the tasks."""
+    """The statements must run after the update of the tasks."""
     statements = [_record_failures(tx, failed_ids)] if failed_ids else []
     rows = [
         (e.event_id, e.namespace_id, kind.value, handler_ref, e.task_id, e.queue_id, e.state, e.revision, e.type)

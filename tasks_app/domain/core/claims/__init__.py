@@ -1,15 +1,17 @@
 """Chooses the next tasks for a worker, and reserves or starts them. Start with `claim`.
 
-The claim index has a range for each queue, lane and handler, which a `Seek` names. The first tasks of those ranges are
-a claim's *candidates*. They are read without locks, so a claim *passes* those that another transaction has locked or
-taken, and reads *spares* to replace them. A task is *tried* once the claim has locked it.
+The claim index has a range, or *seek*, for each queue, lane and handler. The first tasks of those ranges are a claim's
+*candidates*. They are read without locks, so a claim *passes* those that another transaction has locked or taken, and
+reads *spares* to replace them. A task is *tried* once the claim has locked it.
 
-READY tasks are claimable in the lanes OPEN (no resource key) and KEYED (the key has a free permit). A task is *urgent*
-if it has a priority above 0 in a STRICT namespace. A `Gate` has the limits of a queue, application or fairness key.
-Starts are *scarce* if a start rate applies or few permits are left. An *unsafe start* is that of a task which is not
-safe to repeat. Its offer is *withheld* until the worker has a free slot.
+READY tasks are claimable in the lanes OPEN (no resource key) and KEYED (the key has a free permit; otherwise HELD). A
+namespace's policy is STRICT (by priority) or AGED. A task is *urgent* if it has a priority above 0 under STRICT. A
+`Gate` has the limits of a queue, application or fairness key. Starts are *scarce* if a start rate applies or few
+permits are left. An *unsafe start* is that of a task which is not safe to repeat. Its offer is *withheld* until the
+worker has a free slot.
 
-In a queue with fairness keys, a *backlog* is the row for a key's READY tasks of one `Group` (lane, handler and tier). A
-key is *closed* while a pause, a hold or a limit keeps its tasks waiting, and *slow* if its latest task on the worker
-ran long.
+In a queue with fairness keys, a *backlog* is the row for a key's READY tasks of one `Group` (lane, handler and tier).
+Keys compete as *contenders*: the lowest *share* (slots in use, divided by weight) wins, and then the earliest *turn* in
+a round robin. A key's *allowance* is how many more tasks its limits permit. A key is *closed* while a pause, a hold or
+a limit keeps its tasks waiting, and *slow* if its latest task on the worker ran long.
 """

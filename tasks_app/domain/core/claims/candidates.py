@@ -33,8 +33,7 @@ class FirstRead(NamedTuple):
 
     spares: int
     seeks: list[Seek] | None  # None if the query selects them
-    queries: list[Query]  # at most one
-    # None until the query is sent.
+    queries: list[Query]
     results: Sequence[Sequence[tuple[Any, ...]]] | None = None
 
     @property

@@ -157,7 +157,7 @@ class Selection:
         self._left_to_others = False
 
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
-        """Lowers the capacity to the worker's share, so that other workers do not stay idle.
+        """Leaves this worker only its part of the waiting tasks, so that other workers do not stay idle.
 
         That means counting tasks, which is too slow while the index has so many dead rows that it needs bookmarks.
         """
@@ -171,9 +171,9 @@ class Selection:
             self._left_to_others = True
 
     def postpone_for_crash_isolation(self) -> bool:
-        """Postpones the next tasks that must not run on this worker, and returns whether there were any.
+        """Postpones the next tasks that must not share this worker with another suspect of a crash.
 
-        Hundreds may follow the first, and would otherwise need a round each.
+        Hundreds may follow the first, and would otherwise need a round each. Returns whether there were any.
         """
         if not self._isolation.postponed_any:
             return False

@@ -1,7 +1,7 @@
 """Remembers the `dispatch_at` at which the READY tasks of each queue, lane, handler and tier begin in the claim index.
 
-A task can become READY before the bookmark. If a hint *announces* it, the next claim moves the bookmark back. A
-periodic scan finds the others.
+A task can become READY at a place before the bookmark. If a hint *announces* it, the next claim moves the bookmark
+back. A periodic scan finds the others.
 """
 
 import threading
@@ -21,7 +21,7 @@ _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 
 
 def current() -> IndexBookmarks | None:
-    """Returns the bookmarks, or None unless an old snapshot keeps dead rows in the index."""
+    """Returns None unless a long transaction keeps PostgreSQL from removing the index's dead rows."""
     return bookmarks.place("task_to_claim", _scanned)
 
 

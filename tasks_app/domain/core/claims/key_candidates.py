@@ -98,7 +98,7 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        # Only spares can need a second read of tasks.
+        # `demand` covers the claim itself, so only the spares can need a second read.
         per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
@@ -133,9 +133,6 @@ def _limits_may_hide_keys(
 def _contender(backlog: Backlog, now_us: int) -> Contender:
     gate = backlog.gate
     return Contender(backlog.key, gate.weight, gate.running, backlog.turn, backlog.turn_at, gate.allowance(now_us))
-
-
-# -- The first tasks of those keys
 
 
 def _tasks_to_read(
@@ -193,9 +190,6 @@ def _read_tasks(
             tasks[key].append(candidate)
     empty = [backlog for backlog, count in wanted if count and (backlog.key, backlog.group) not in with_tasks]
     return tasks, empty
-
-
-# -- What the claim's caller needs to know about limits
 
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:

@@ -1,6 +1,7 @@
 """Reads the fairness keys whose turn is next in a queue, without locks.
 
-The stored rows lack this transaction's changes and those that this server has deferred, so both are applied to them.
+The stored rows lack this transaction's changes, and those that this server has committed but will write later
+(`deferred`). Both are applied to what is read.
 """
 
 import time

@@ -38,7 +38,7 @@ def remember(request: ClaimRequest, passed: int) -> None:
 
 
 def widened(passed: int) -> int:
-    """Returns the spares to read after a line was too short."""
+    """Returns the spares to read after the claim has had to pass tasks."""
     return min(SPARES_MAX, 4 * _SPARES_MIN + 8 * passed)
 
 

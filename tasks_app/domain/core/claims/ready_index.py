@@ -94,7 +94,9 @@ def _ready_tasks_sql(tx: Tx) -> str:
 def rows_query(
     tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int, *, keyless: bool = False
 ) -> Query:
-    """Selects at least the first `wanted + tried` rows of each queue. `tried` includes the spares."""
+    """Selects the first `wanted + tried` rows of each queue, or more. `keyless` selects only tasks without a fairness
+    key.
+    """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
     key_condition = " AND fairness_key IS NULL" if keyless else ""
@@ -146,7 +148,10 @@ def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[i
 
 
 def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
-    """Returns the reads of one seek. With few urgent slots left, urgent work must not hide normal work."""
+    """Returns a condition and a limit for each read of a seek.
+
+    If only a few urgent tasks may be claimed, the others must not fill the read and hide normal work.
+    """
     reads = [("", wanted)]
     if urgent_left < wanted:
         reads = [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]

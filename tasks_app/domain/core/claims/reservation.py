@@ -1,4 +1,7 @@
-"""Locks the tasks that a claim has chosen, checks what the index cannot show, and assigns them to the session."""
+"""Locks the tasks that a claim has chosen, checks what the index cannot show, and assigns them to the session.
+
+If the request has a `starter`, the claim also starts the tasks where it can, which saves the worker a round trip.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -135,7 +138,7 @@ def assign_tasks(
         if task.task_id in too_early:
             isolation.postpone(task)
             continue
-        # This was locked as a spare. No later task may overtake it.
+        # A slow key's task must wait for a free slot, and no later task may overtake it.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
@@ -163,7 +166,7 @@ def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]
 
 
 def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:
-    """Records the turn of the tasks without a fairness key, which take turns like one key."""
+    """The tasks without a fairness key take turns like one key."""
     if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
         ledger.keys.note_claim(task.queue_id, None)
 

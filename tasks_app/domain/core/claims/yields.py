@@ -103,7 +103,6 @@ def choose(
 
 def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
     """Returns the priorities of the candidates that could all be reserved, so that one permit causes one yield."""
-    # `permits` maps each task with a resource key to a pair: the key, and its free permits.
     permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
     free_by_key = dict(permits.values())
     priorities: list[int] = []

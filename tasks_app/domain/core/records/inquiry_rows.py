@@ -1,4 +1,8 @@
-"""Opens, delays and closes the inquiry of a locked task."""
+"""Opens, delays and closes the inquiry of a locked task. An inquiry is open while it has a `due_at`.
+
+It asks whether the task (TASK) or its open step (STEP) took effect, whether its transaction committed (ATOMIC), or
+whether it ran before a restore (RESTORED). Its `ending` is the final state that the task gets if the answer is no.
+"""
 
 from collections.abc import Collection
 from functools import cached_property
@@ -24,7 +28,7 @@ def open_inquiry(
     step: str | None = None,
     ending: TaskState | None = None,
 ) -> None:
-    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps how often those restarted the task.
+    """Replaces an earlier inquiry, but keeps the count of how often inquiries have restarted the task.
 
     `after_ms` is how long the attempt's calls to other systems may take to arrive.
     """

@@ -62,7 +62,7 @@ def _follows_late_attempts(task: TaskRow) -> bool:
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """Returns the statement that marks the attempt as ended, which a delayed renewal cannot undo."""
+    """A delayed renewal cannot undo this."""
     return "UPDATE orbit_attempt SET has_ended = TRUE WHERE attempt_id = %s", [attempt_id]
 
 

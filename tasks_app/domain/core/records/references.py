@@ -1,7 +1,7 @@
 """Finds a task by its reference, and the idempotency keys with which tasks were submitted.
 
-Replays and the tasks of plans have no reference. The reference of a submit that joined a unique task leads to that
-task.
+Replays and the tasks of plans have no reference. A submit can *join* the unfinished task that has its unique key. Its
+reference then leads to that task.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ def newest_task_query(namespace_id: str, reference: str | None) -> Query:
 
 
 def resolve(namespace_id: str, reference: str) -> str | None:
-    """Returns the ID of the newest task with this reference. The caller must check the queue scope."""
+    """The caller must check the queue scope."""
     with reading() as tx:
         task_id: str | None = tx.rows(*newest_task_query(namespace_id, reference))[0][0]
     return task_id

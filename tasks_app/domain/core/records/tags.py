@@ -1,6 +1,7 @@
-"""Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/keys.md).
+"""Finds the tasks with a tag, and records their final states in its index (docs/internals/decisions/keys.md).
 
-`orbit_task_tag` has one row for each tag of a task. Its `final_state` is `NOT_ENDED` until the task ends.
+`orbit_task_tag` has one row for each tag of a task. Its `final_state` is `NOT_ENDED` until the task ends. A *seek* is a
+range of that index, as FROM and WHERE clauses.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -42,7 +43,7 @@ def has_tag(tag: str) -> Query:
 
 
 def update_statement(tx: Tx, columns_by_task: Mapping[str, Mapping[str, object]]) -> Query:
-    """Returns the statement that updates the tags of locked tasks."""
+    """The tasks must be locked."""
     ordered = sorted(columns_by_task)
     columns = [columns_by_task[task_id] for task_id in ordered]
     return tx.dialect.update_by_id("orbit_task_tag", "task_id", ordered, columns)

@@ -22,7 +22,7 @@ def next_due_sql(tx: Tx, within_us: int) -> str:
 
 
 def after_bookmark() -> str:
-    """Returns a further condition that skips the dead rows of an old snapshot, if there is one."""
+    """Returns a condition that skips dead rows, or nothing if no bookmark is in use."""
     start_us = start_time("task_to_wake", _first_due)
     return "" if start_us is None else f" AND wake_at >= {start_us}"
 

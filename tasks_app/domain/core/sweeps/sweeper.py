@@ -27,7 +27,7 @@ class Sweeper:
         if swept.more:
             return True
         self._rests_until = time.monotonic() + PAUSE_SECONDS_MIN
-        if swept.changed:  # A sweep sees only the first due time of each application, which has now passed.
+        if swept.changed:  # A sweep reads only each application's first due time, so another must read the next.
             self.wakeup.set()
         return False
 

@@ -107,7 +107,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         submission = candidate.submission
         if submission.key in new_by_key or submission.key in snapshot.unique_keys.joined:
             break
-        # A debounce group has one queue, so within a transaction the quota that refused one call refuses the next too.
+        # Debounce groups need no such check: they have one queue, whose quota refuses the next call too.
         is_in_sequence = submission.request.sequence_key is not None
         if is_in_sequence and sequence_places.follows_refusal(submission, refused_with_unused_key):
             break
@@ -158,7 +158,8 @@ def _note_new_task(
         added = added_by_queue[task.queue_id], added_by_queue.total()
         if _quota_error(snapshot, submission, *added) is not None:
             return None
-        # If the task fits only with its sequence's room, the guarded counter updates must not refuse it.
+        # The tasks behind its ancestors in a sequence do not count against it, so the counter updates must not refuse
+        # it.
         if snapshot.queues[task.queue_id].quota_error(*added) is not None:
             submission = replace(submission, uses_sequence_room=True)
         added_by_queue[task.queue_id] += 1

@@ -1,9 +1,8 @@
 """Group commit for single submits: those that arrive together share a transaction.
 
 A submit starts a transaction immediately if its credential has none running. Submits that arrive in the meantime share
-the next one, so an idle server adds no delay and a busy one commits less often. If a transaction takes unusually
-long (`Patience`), the next one starts beside it. A submit that gets no outcome from a shared transaction is retried
-separately.
+the next one, so an idle server adds no delay and a busy one commits less often. If a transaction takes unusually long
+(`Patience`), the next one starts beside it.
 
 There is no background thread: one of the waiting request threads, the leader, runs the transaction for the whole batch.
 Each credential has its own backlog, so one tenant's locks and load do not delay another.
@@ -27,7 +26,7 @@ SHARED_SECONDS_MAX: Final = 1.0  # the longest that one submit's lock wait can d
 @dataclass(slots=True, eq=False)
 class _Request:
     submission: Submission
-    outcome: Outcome | None = None  # stays None if the shared transaction failed, or stopped before this submit
+    outcome: Outcome | None = None  # stays None, which causes a separate retry, if the batch failed or stopped early
     wakeup: threading.Event = field(default_factory=threading.Event)  # set when it may lead, or has been run
     done: threading.Event = field(default_factory=threading.Event)  # set when its batch has ended
 

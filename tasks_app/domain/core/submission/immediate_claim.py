@@ -1,7 +1,8 @@
 """Claims in the transaction that accepts tasks, if a worker on this server is waiting for them. That saves a commit.
 
-The claim scheduler subscribes here, and grants the waiting worker a turn. The claim is an ordinary one, so limits and
-the dispatch order apply. If it fails, the transaction is repeated without it, so that the tasks are still accepted.
+The claim scheduler subscribes here, and grants a *turn*: the right to claim for the waiting worker. The claim is an
+ordinary one, so limits and the dispatch order apply. If it fails, the transaction is repeated without it, so that the
+tasks are still accepted.
 """
 
 from collections.abc import Callable, Sequence

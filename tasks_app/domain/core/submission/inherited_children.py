@@ -28,7 +28,7 @@ from tasks_app.wire.strict_json import canonical, parse_document
 
 
 class Match(NamedTuple):
-    """What a new child has to do with an earlier one. If neither member is set, it is simply a new task."""
+    """`receipt` is that of an earlier child to reuse. If neither member is set, the child is a new task."""
 
     receipt: Receipt | None = None
     link: Callable[[Tx, TaskView], None] | None = None  # makes the inserted task the earlier child's replay
@@ -55,7 +55,7 @@ def match(tx: Tx, principal: Principal, parent: TaskRow | None, submission: Subm
     if _is_same_call(principal, record, submission, original_id):
         principal.require_queue(record.queue_id)
         return Match(Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True))
-    if is_corrected:  # Other input leads to other children.
+    if is_corrected:  # An operator has edited the replay's input, so its children may differ.
         return _NO_MATCH
     details = duplicates.conflict_details(principal, record, submission)
     reason = "was used with different content by the task that the parent replays"

@@ -246,7 +246,6 @@ def accept_all(
 
 
 def _accept_group(principal: Principal, group: Sequence[Submission]) -> list[Outcome]:
-    """Runs one transaction. Returns the outcomes of the first items: at least one, but not always all."""
     if len(group) == 1:
         return accept_some(principal, group)
     # The shared transaction gets only half of the time. If one item waits for a lock until then, the other half remains

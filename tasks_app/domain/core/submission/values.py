@@ -87,7 +87,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """An accepted submission. `task` is the new task, or None if the receipt is that of an existing one."""
+    """`task` is the new task, or None if the receipt is that of an existing one."""
 
     receipt: Receipt
     task: TaskView | None

@@ -1,8 +1,7 @@
-"""Identifies the asyncio tasks of a handler, and lets one branch wait for the others.
+"""Lets one branch wait for the others to repeat the children of earlier attempts.
 
-The key of a child that a branch publishes is derived from its arguments, so Orbit would take a changed child for a new
-one. A few keys are therefore recorded, and a later attempt must ask for them again before it publishes a new child in a
-branch.
+A branch derives a child's key from its arguments, so a changed child would look new, and run twice. A few keys are
+therefore recorded, and a later attempt must reach them before a branch publishes a new child.
 """
 
 import asyncio
@@ -22,10 +21,7 @@ _RECORDS_PER_HANDLER = 4
 
 
 def catch_up(are_behind: Callable[[], bool], pause: Callable[[float], object]) -> Work:
-    """Wait until the other branches have repeated the calls of earlier attempts, and return whether they did.
-
-    Until then, a child that seems new may be an earlier one with other arguments, and would run twice.
-    """
+    """Wait for the other branches, and return whether they caught up in time."""
     give_up_at = time.monotonic() + CATCH_UP_SECONDS
     while are_behind():
         if time.monotonic() >= give_up_at:
@@ -60,7 +56,6 @@ class BranchChildren:
         self._counts = Counter(journal.done[name] for name in self.unreached)  # by the child's handler
 
     def reach(self, key: str) -> bool:
-        """Note that this attempt asks for the child with this key. Return whether it is recorded."""
         name = step_codec.branch_child_name(key)
         self.unreached.discard(name)
         return name in self._journal.done

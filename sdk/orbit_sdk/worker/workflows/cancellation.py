@@ -20,7 +20,8 @@ from orbit_sdk.worker.outcomes import Cancelled
 REQUESTED: Final = "REQUESTED"
 LEASE_LOST: Final = "LEASE_LOST"
 
-# A flag would not do, because a thread of a pool keeps its context from one attempt to the next.
+# The cancellation that the current code is undoing. A flag would not do, because a thread of a pool keeps its context
+# from one attempt to the next.
 _undoing: ContextVar[Cancellation | None] = ContextVar("orbit_undoing", default=None)
 _of_coroutine: ContextVar[Cancellation | None] = ContextVar("orbit_cancellation", default=None)
 
@@ -33,7 +34,7 @@ class Cancellation:
         self.has_undone = False
 
     def check_for_caller(self) -> CancelCheck:
-        """Return the check for an operation that the task is calling now. It may begin in another branch."""
+        """Decide now whether an operation undoes, because it may begin later in another branch."""
         return CancelCheck(self, is_undo=self._is_caller_undoing())
 
     def notice(self) -> None:
@@ -42,13 +43,12 @@ class Cancellation:
             _undoing.set(self)
 
     def raise_if_ignored(self) -> None:
-        """Raise Cancelled for a task that returns after work was refused. Its result would claim that work."""
+        """Raise Cancelled for a task that ignored a refusal and returned, because its work is incomplete."""
         if self.has_refused and not self.has_undone:
             raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
     @contextmanager
     def in_event_loop(self) -> Iterator[None]:
-        """During the block, let the asyncio tasks that undoing code creates undo too."""
         loop = asyncio.get_running_loop()
         factory = loop.get_task_factory()
         if not isinstance(factory, _TaskFactory):
@@ -88,7 +88,7 @@ class CancelCheck:
 
     @contextmanager
     def inherited(self) -> Iterator[None]:
-        """Pass the decision on to the code in the block. What that code notices does not outlast the block."""
+        """Make the block's code undo if this operation does. What it notices does not outlast the block."""
         reset_token = _undoing.set(self.cancellation if self.is_undo else None)
         try:
             yield
@@ -96,9 +96,9 @@ class CancelCheck:
             _undoing.reset(reset_token)
 
     def scope(self, step: str | None) -> str | None:
-        """Return the scope of the operation's children, which is a separate one if it undoes.
+        """Return the scope of the operation's children.
 
-        A replay does not undo, and must not take these children for those that it submits in their place.
+        Undoing has its own, or a replay, which does not undo, would mistake those children for its regular ones.
         """
         return f"{step or ''}\nundo" if self.is_undo else step
 
@@ -108,10 +108,7 @@ NO_CANCEL: Final = CancelCheck()
 
 @dataclass(frozen=True, slots=True)
 class _TaskFactory:
-    """Lets a new asyncio task undo too.
-
-    It inherits context variables, but no exception being handled.
-    """
+    """Lets undoing code's asyncio tasks undo too. They do not inherit the exception being handled."""
 
     previous: Any
 

@@ -3,6 +3,9 @@
 Suppose that the step "charge" raises, and the task catches that and runs "cancel order". If a later attempt ran
 "charge" again, the customer might pay for a canceled order. An exception is recorded only when the task continues,
 which shows that it was caught. If the task fails with it after all, it is released.
+
+`outer_step` is the step whose function called this one. `errors` lists the exceptions only so that their frames can be
+freed after the attempt.
 """
 
 import re
@@ -24,11 +27,12 @@ class _StepException:
     record_name: str
     error: Exception
     outer_step: str | None
-    # The other branches that run the same function. If they continue, that does not mean this exception was caught.
+    # The other branches that run the same function. They never see this exception, so their progress does not record
+    # it.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
     commit: Future[None] | None = None  # None unless this attempt wrote the record.
-    may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
+    may_diverge: bool = False  # The copy lacks data, and the task has not continued after it yet.
     led_to_other_work: bool = False  # The task has since done something other than sleep or try the step again.
     led_to_sleep: bool = False  # The task has since slept, before any other work.
 
@@ -101,7 +105,7 @@ class CaughtExceptions:
 
     @property
     def diverged_step(self) -> str | None:
-        """Read this only once the task has failed."""
+        """The step on whose incomplete copy of an exception the task has failed. Read it only after a failure."""
         for raised in self._raised:
             if raised.may_diverge:
                 return raised.step
@@ -110,7 +114,9 @@ class CaughtExceptions:
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
         """Release the exceptions that led to `error`, which ends `outer_step` or the attempt, and return the commits.
 
-        One that is not a cause of `error` stays if the task has done other work since, which may rely on the failure.
+        Those are its causes, the exceptions being handled, and those of a retry loop that gave up. The last two stay if
+        the task has done other work since, which may rely on the failure. So does an incomplete copy, whose missing
+        data may have caused `error`.
         """
         with self._lock:
             cause_ids = _chain(error, "__cause__")
@@ -146,9 +152,10 @@ class CaughtExceptions:
 
 
 def _retried_steps(failures: list[_StepException]) -> set[str]:
-    """Return the steps among `failures` that were another try of an earlier one.
+    """Return the steps that the task's own loop has retried.
 
-    Another try has the same name. After a sleep, the digits may differ, as in "fetch 1" and "fetch 2".
+    A retry repeats the name, or after a sleep changes only its digits, as in "fetch 1" and "fetch 2". Other failures in
+    a row are separate work, which must not run again.
     """
     failures_by_step = Counter(failure.step for failure in failures)
     retried = {step for step, count in failures_by_step.items() if count > 1}

@@ -20,7 +20,7 @@ class ChildKeys:
         self._handler: object = None  # the thread and the asyncio task in which the handler runs
         self._numbers: Counter[str | None] = Counter()  # by scope
         self._equal_children: Counter[tuple[str | None, str]] = Counter()  # by scope and digest
-        self._taken_by_branches: set[str] = set()  # numbered keys
+        self._taken_by_branches: set[str] = set()  # numbered keys that `repeat_numbered` has used
         self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}
         self._lock = threading.Lock()
         self._matching = threading.Lock()  # It is held during requests, so an event loop must not take it.
@@ -59,7 +59,7 @@ class ChildKeys:
     def repeat_numbered(
         self, scope: str | None, key: str, child: SubmitTask, find: Find, submit: Callable[[str], Accepted]
     ) -> Accepted | None:
-        """Repeat a branch's child under the numbered key that a release before 2.0.0 has given it, or return None."""
+        """Before 2.0.0, branches numbered their children too. Resubmit under such a key, if the child has one."""
         with self._matching:
             if scope not in self._earlier:
                 self._earlier[scope] = self._read_numbered(scope, find)

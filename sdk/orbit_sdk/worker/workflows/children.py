@@ -69,7 +69,7 @@ def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, An
     overrides: dict[str, Any] = {}
     for name, value in options.items():
         if name in ("args", "kwargs"):
-            continue  # They are in the payload already.
+            continue
         if value is None and name != "debounce":
             continue  # None means "not given", but `debounce=None` turns off the task's own option.
         field = "handler_version" if name == "version" else name
@@ -85,7 +85,7 @@ def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, An
 def submission_of_child(
     task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """Return the submission of an App task with its own options. The Django integration registers its tasks here."""
+    """Return an App task's submission. The Django integration overrides this and the next two for its tasks."""
     if not hasattr(task, "request"):
         kinds = "a name or a task of an App or of Django"
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")

@@ -83,10 +83,7 @@ def _instance(kind: type[Exception], record: ExceptionRecord) -> Exception:
 
 
 def _stand_in(kinds: tuple[type[Exception], ...], message: str) -> type[Exception]:
-    """Create a subclass with a fixed message.
-
-    There are several bases if a function has defined the class several times.
-    """
+    """Create a subclass with a fixed message. A function may have defined its base several times."""
     names = {"__module__": kinds[0].__module__, "__qualname__": kinds[0].__qualname__}
     return type(kinds[0].__name__, kinds, {**names, "__str__": lambda self: message, _STAND_IN: True})
 

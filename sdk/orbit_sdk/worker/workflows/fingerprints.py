@@ -57,8 +57,7 @@ def digest(texts: Iterable[str]) -> str:
 
 
 def content_of(task: SubmitTask | Task) -> str:
-    """Return a text that is the same for equal tasks."""
-    # The round trip through JSON, without the marks of Decimals, gives a new payload the form of a stored one.
+    # The round trip through JSON gives a new payload the form of a stored one.
     payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
     return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"
 

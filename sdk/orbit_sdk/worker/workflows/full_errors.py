@@ -1,4 +1,7 @@
-"""The errors of a gather whose queue or application is full. One `except` clause handles `ctx.publish` too."""
+"""The errors of a gather whose queue or tenant is full.
+
+Each has two bases, so that one `except` clause works for both `ctx.publish` and `ctx.gather`.
+"""
 
 from orbit_sdk import errors
 

@@ -1,8 +1,7 @@
-"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt.
+"""Names a `ctx.gather`, submits its children, and collects their outcomes in a later attempt.
 
-Without the record of a gather's parts, a replay would run the first children again. A part lists its children by
-position, so it also has a digest of the whole list, its `order`. That is empty in a part that the server has written
-for a replay.
+A replay inherits its original's records, so parts keep it from running the first children again. A part lists children
+by position, so it has a digest of the whole list, its `order`. That is empty if the server wrote the part for a replay.
 """
 
 import threading
@@ -29,7 +28,7 @@ from orbit_sdk.worker.workflows.step_codec import GatherRecord
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
-# The end of its original's children does not wake a replay, so it polls.
+# A replay polls, because Orbit wakes only the original when the children end.
 REPLAY_POLL = timedelta(seconds=30)
 CAPACITY_POLL_MAX = timedelta(seconds=60)
 
@@ -43,7 +42,7 @@ class Gather:
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
     read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]  # None if a task has been pruned
     read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]  # None if a child has not ended
-    strict: bool = True  # Whether it is an error if a child's payload differs from the submitted one.
+    strict: bool = True  # Whether a changed payload is an error.
 
 
 class Gathers:
@@ -104,7 +103,7 @@ class Gathers:
                 details = [{"field": field, "reason": reason}]
                 raise PayloadTooLarge(code="PAYLOAD_TOO_LARGE", status=413, message=message, details=details)
         count = len(gather.children)
-        placeholder_ids = ["0" * 32] * count  # as long as real task ids
+        placeholder_ids = ["0" * 32] * count
         record = GatherRecord(self._task_id, str(fingerprint), placeholder_ids).encode()
         what = f"the IDs of the {count} children of {gather.name!r}"
         require_room(self._journal.done, what, size=len(encode(record)))
@@ -122,7 +121,7 @@ class Gathers:
                 yield from self._journal.record(parts.next_step_name, part)
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         elif parts.has_part_of(self._task_id):
-            # Other tasks fill the queue, and their end does not wake this one.
+            # Only other tasks fill the queue now, and their end does not wake this one.
             pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
             raise self._waits.suspended(until=self._now() + pause) from None
 
@@ -191,8 +190,8 @@ class GatherNames:
     def __init__(self, done: Mapping[str, Any]) -> None:
         self._done = done
         self._taken: set[str] = set()
-        self._recorded = [name for name, value in done.items() if step_codec.is_gather(value)]  # by earlier attempts
-        self._numbers: Counter[str | None] = Counter()  # by scope, that of the handler's latest call
+        self._recorded = [name for name, value in done.items() if step_codec.is_gather(value)]
+        self._numbers: Counter[str | None] = Counter()  # the handler's own calls, by scope
         self._branch_calls: Counter[str | None] = Counter()  # by scope
         self._lock = threading.Lock()
 
@@ -224,7 +223,8 @@ class GatherNames:
         if not children:
             return step_codec.gather_name(own_number, scope)
         begun = self._begun(scope)
-        # Named gathers use up numbers too, so a deploy that adds or removes one shifts those of the others.
+        # Named gathers use up numbers too, so a deploy can shift them. Equal children therefore count before the
+        # number.
         if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
             return begun[min(begun)]
         # In the records of releases before 2.0.0, the calls in branches have used up numbers as well.
@@ -245,7 +245,7 @@ class GatherNames:
         return next(numbered, name)
 
     def _begun(self, scope: str | None) -> dict[int, str]:
-        """Return the numbered gathers that an earlier attempt has begun and this one has not reached."""
+        """Return the unreached numbered gathers, by number."""
         begun = {}
         for name in self._recorded:
             if name not in self._taken and (number := step_codec.number_of_gather(name, scope)):
@@ -290,7 +290,7 @@ class GatherParts:
         return any(part.parent_id == parent_id for part in self._parts)
 
     def have_order(self, order: str) -> bool:
-        """Whether the recorded positions still refer to the same children, whose current digest is `order`."""
+        """Whether the recorded positions still refer to the same children."""
         return all(part.order == order for part in self._parts if part.order)
 
     @property
@@ -304,11 +304,11 @@ class GatherParts:
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    """Return the record of a part. `task_ids` must be in ascending order."""
+    """`task_ids` must be in ascending order."""
     return GatherPart(parent_id, order, task_ids).encode()
 
 
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
-    placeholder_ids = ["0" * 32] * children  # as long as real task ids
+    placeholder_ids = ["0" * 32] * children
     gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
     return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

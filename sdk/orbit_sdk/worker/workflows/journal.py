@@ -39,7 +39,7 @@ class Journal:
         self._numbers = numbers
 
     def record(self, name: str, result: Any, wait: step_codec.WaitKind | None = None) -> Work:
-        """Record a result, and return it as later attempts will see it."""
+        """Return the result as later attempts will see it."""
         text = _encoded(name, result)
         yield self._report(name, "DONE", text, wait)
         self.is_resuming = False
@@ -95,11 +95,10 @@ def _encoded(name: str, result: object) -> str:
 
 
 def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
-    """Whether further steps with `size` bytes fit. Orbit drops the copied outcomes of gathers to make room."""
+    """Whether further steps fit. Signals do not count, nor do gathers' outcomes, which Orbit drops to make room."""
     done = dict(done)  # Another thread may record a step.
     gathers = [name for name, value in done.items() if step_codec.is_wait_record(value) and "children" in value]
     droppable = set(map(step_codec.outcomes_name, gathers))
-    # Neither those copies nor signals count against the limits.
     counted = [value for name, value in done.items() if name not in droppable and not name.startswith(SIGNAL_PREFIX)]
     used_bytes = sum(len(encode(marked(value))) for value in counted if value is not None)
     return len(counted) + steps <= STEPS_MAX and used_bytes + size <= STEP_RESULTS_BYTES_MAX

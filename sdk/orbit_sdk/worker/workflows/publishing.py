@@ -1,4 +1,7 @@
-"""Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API."""
+"""Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API.
+
+Each child has the same idempotency key in every attempt. Orbit answers with a conflict if its content has changed.
+"""
 
 import threading
 import time
@@ -49,7 +52,7 @@ class ChildOutcome:
 
 
 class BacklogFull(Exception):
-    """`max_unfinished` was reached. `accepted` has the ids of the other items, by index."""
+    """A limit on unfinished tasks was reached. `accepted` has the ids of the other items, by index."""
 
     def __init__(self, refusal: OrbitError, accepted: dict[int, str]) -> None:
         super().__init__(str(refusal))
@@ -62,7 +65,7 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and the declared priority of each App task that became a child.
+        # The name and priority of each App task that became a child, for `publish`.
         self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 
@@ -113,7 +116,7 @@ class ChildPublisher:
         try:
             return _retry_until_known(lambda: self.client.submit_task(key, task))
         except IdempotencyConflict:
-            # An earlier attempt may have run under 1.0.0, which did not mark the Decimals of a payload.
+            # An earlier attempt may have run under 1.0.0, which encoded Decimals as plain numbers.
             plain = replace(task, payload=unmarked(task.payload))
             return _retry_until_known(lambda: self.client.submit_task(key, plain))
 
@@ -157,7 +160,7 @@ class ChildPublisher:
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
-        """Return the tasks, or None if one has been pruned."""
+        """Return None if one has been deleted."""
         try:
             return _retry_until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:
@@ -187,7 +190,7 @@ class ChildPublisher:
         return outcomes
 
     def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
-        """Return these children of one parent by id, from the list of its children instead of one request for each."""
+        """Read the parent's list of children, which saves a request for each."""
         first = self.client.get_task(task_ids[0])
         siblings: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])

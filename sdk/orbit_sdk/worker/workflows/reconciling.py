@@ -13,7 +13,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.outcomes import Report
 lazy from orbit_sdk.contract.worker_frames import ErrorReport, raw
 
-# The default and the maximum of `reconcile_after`.
+# For `reconcile_after`.
 AFTER_MS_DEFAULT = 300_000
 AFTER_MS_MAX = 86_400_000
 

@@ -19,7 +19,7 @@ from orbit_sdk.worker.workflows.publishing import ChildOutcome
 WaitKind = Literal["SLEEP", "SIGNAL"]  # what a recorded deadline belongs to; Orbit stores it beside the record
 
 LAST_TRY: Final = "last"  # The value recorded for a step's failed try if the step is not tried again.
-# Stored deadlines of releases before 2.0 have one of two offsets.
+# Releases before 2.0 wrote the two offsets.
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
 _PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
 _GATHER_NAME: Final = re.compile(r"gather (?P<number>\d+)(?P<children> of \w{16})?(?P<scope>| in step \w{16})")
@@ -102,7 +102,7 @@ def is_gather_without_fingerprint(value: object) -> bool:
 
 
 def needs_result_marker(result: object) -> bool:
-    """Whether a later attempt could take this result of a step for the record of a wait."""
+    """Whether a step's result looks like the record of a wait, so that a second record must mark it as a result."""
     return _has_members(result, "until") or is_gather(result)
 
 
@@ -132,7 +132,7 @@ def gather_name(number: int, scope: str | None = None) -> str:
 
 
 def branch_gather_name(number: int, children: str, scope: str | None) -> str:
-    """Name a gather in a branch. `children` is their digest."""
+    """`children` is their digest."""
     return f"gather {number} of {children}{_in_scope(scope)}"
 
 
@@ -155,7 +155,7 @@ def outcomes_name(gather: str) -> str:
 
 
 def branch_child_name(key: str) -> str:
-    # A replay's key differs only before the last colon.
+    # Only the end of the key is used, which a replay shares with its original.
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 
 

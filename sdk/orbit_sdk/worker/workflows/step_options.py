@@ -72,10 +72,7 @@ def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
 
 
 def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
-    """Raise ConfigError if a keyword of `ctx.step` names an option that only `ctx.using` takes.
-
-    A function with `**kwargs` would accept an option of `ctx.using`, and run without the expected protection.
-    """
+    """A function with `**kwargs` would accept an option of `ctx.using`, and run without the expected protection."""
     for keyword in ("atomic", "reconcile", "reconcile_after"):
         if keyword in kwargs:
             advice = f"write using({keyword}=...).step(...) for the option, or using().step(...) for an argument"
@@ -133,7 +130,6 @@ def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
 
 
 def _path_of(function: Callable[..., object]) -> str | None:
-    # A lambda, a nested function or an instance's method has no path.
     # A spawned process calls the main program `__mp_main__`, but `__main__` works there too.
     module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
     path = f"{module}:{getattr(function, '__qualname__', '')}"

@@ -25,7 +25,7 @@ _JITTER_RATIO = 0.2  # It only shortens a backoff, so that a test can advance it
 
 @dataclass(frozen=True, slots=True)
 class StepRetry:
-    """How one step is retried. `is_default` means that the policy is the task's `step_retry`."""
+    """`is_default` means that the policy is the task's `step_retry`."""
 
     ctx: Caller
     policy: RetryPolicy
@@ -87,7 +87,7 @@ class Tries:
         """Count a failed try. Raises Suspended if another one follows, and returns if the error is final."""
         record_name, tries = self._current_try(step, retry.ctx.task.task_id)
         due_at = self._now() + retry.backoff(error, tries)
-        # Retrying the outer step would repeat a nested step's used-up tries, so that needs a policy of its own.
+        # A nested step has used up its tries. The default policy must not repeat them by retrying the outer step.
         is_used_up = tries >= retry.tries_max or (retry.is_default and self.is_final(error))
         if is_used_up or not retry.applies_to(error) or not retry.may_run_at(due_at):
             self.final_errors.append(error)

@@ -1,4 +1,9 @@
-"""Records the steps of a running task, so that no later attempt repeats them."""
+"""Records the steps of a running task, so that no later attempt repeats them.
+
+A step, a wait or a gather takes its name (`use`), records the exceptions that the task has caught (`move_on`), and
+returns its record if it has one. Otherwise it checks for a cancel (`admit`), and runs. A hand-back, a step's backoff or
+its snooze ends the attempt with `Suspended`.
+"""
 
 import asyncio
 import sys
@@ -45,7 +50,7 @@ from orbit_sdk.worker.workflows.work import Call, Work
 
 T = TypeVar("T")
 Store = Callable[[object], object]
-_REFUSALS_MAX = 10  # how often a canceled task may call one step
+_REFUSALS_MAX = 10  # how often a step may be refused after a cancel
 
 
 def _exception_changed(name: str, error: Exception) -> Fail:
@@ -139,7 +144,6 @@ class Steps:
         return prevailing_snooze(self._snoozes)
 
     def use(self, name: str) -> None:
-        """Take a name for one step of this attempt."""
         self.raise_if_handed_back()
         if self.current in self.atomic_names:
             advice = "move it before or after that step"
@@ -151,7 +155,7 @@ class Steps:
         self._used_names.add(name)
 
     def admit(self, check: CancelCheck) -> None:
-        """Raise Cancelled if a cancel forbids new work, except in a `once=True` step, which would become UNKNOWN."""
+        """Raise Cancelled if a cancel forbids new work, except inside a once step, which would become UNKNOWN."""
         if not self._is_inside_once_step():
             check.require_lease()
             check.before_new_work()
@@ -161,7 +165,7 @@ class Steps:
         self.raise_if_handed_back()
         handled = sys.exception()
         if self.wait and _is_suspension(handled):
-            raise handled  # A wait passes through `finally` blocks, whose steps are meant for when it is over.
+            raise handled  # This call is in a `finally` block, and must run only after the wait.
         yield from self._caught.task_continues(step, is_sleep=is_sleep)
 
     def fail(self, error: BaseException) -> Work:
@@ -259,7 +263,8 @@ class Steps:
             except Cancelled as error:  # It is not recorded, because it is about this attempt only.
                 self._used_names.remove(name)
                 if (check.refuses or check.cancellation.has_lost_lease) and self._calls[name] > _REFUSALS_MAX:
-                    # A loop tries the step until it succeeds. It does not catch a wait, which ends a canceled task.
+                    # The task's loop catches Cancelled forever. It cannot catch a wait, at which Orbit ends a canceled
+                    # task.
                     raise self._waits.suspended(until=self._waits.woken_at) from error
                 raise
             except ChildFailed:  # It has a record of its own.
@@ -380,10 +385,7 @@ class Steps:
     def _open_and_call(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """Run a once step.
-
-        After an error the step stays open, unless the error is in `refused` or is the step's own snooze.
-        """
+        """After an error the step stays open, unless the error is in `refused` or is the step's own snooze."""
         try:
             yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
@@ -429,7 +431,7 @@ class Steps:
         scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
-        self.use(step_codec.timeout_name(name))  # No step may take the name of this wait's second record.
+        self.use(step_codec.timeout_name(name))  # This reserves the name of the wait's second record.
         self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
         yield from self.move_on()
         return (yield from self._signals.wait(name, signals, scope, seconds, partial(self.admit, check)))
@@ -474,7 +476,7 @@ class Steps:
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:
         self._use_outside_once_step(gather.name)
-        self.use(step_codec.outcomes_name(gather.name))  # No step may take the name of this gather's second record.
+        self.use(step_codec.outcomes_name(gather.name))  # This reserves the name of the gather's second record.
         self._refuse_in_transaction(gather.name)
         yield from self.move_on()
         return (yield from self._gathers.run(gather, partial(self.admit, check)))

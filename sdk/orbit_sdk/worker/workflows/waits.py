@@ -1,7 +1,8 @@
 """Suspends a task until a deadline, a signal or the end of its children, with the same outcome in every attempt.
 
 A timeout is recorded, or a late signal would make a later attempt take another path. The first wait for a single signal
-is named after it. A repeated wait, or one for several signals, has a numbered name.
+is named after it. A repeated wait, or one for several signals, has a numbered name. `admit` precedes each new wait, and
+raises if the task was canceled.
 """
 
 from collections import Counter
@@ -23,7 +24,7 @@ from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
 SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
 LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
-NO_DEFAULT: Any = object()  # The caller of `ctx.wait_for` gave no `default`, so a timeout raises an exception.
+NO_DEFAULT: Any = object()  # Without a `default`, a timeout raises.
 
 
 class Waits:
@@ -37,7 +38,8 @@ class Waits:
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         # A short sleep needs no record, but a deadline from an earlier attempt still applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
-            if not self._journal.is_resuming:  # Otherwise an earlier attempt may have got past this sleep.
+            # When resuming, an earlier attempt may have passed this sleep, so it is not new work.
+            if not self._journal.is_resuming:
                 admit()
             yield Call(pause, (max(0.0, seconds),))
             return
@@ -54,7 +56,7 @@ class Waits:
     def suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
     ) -> Suspended:
-        """Add to what the task waits for. The waits of several branches end with the first of them."""
+        """Add to what the task waits for. Of several branches' waits, the first to end wakes it."""
         if until is not None:
             pending_until = parse_instant(self.pending["until"]) if "until" in self.pending else until
             earliest = min(until, pending_until, self._now() + LONGEST_WAIT)
@@ -77,14 +79,14 @@ class Waits:
 
 
 class SignalWaits:
-    """The waits for signals of one attempt. A `scope` identifies the call of the step that a wait is in, if any."""
+    """A `scope` identifies the call of the step that a wait is in, if any."""
 
     def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
         self._journal = journal
         self._waits = waits
         self._now = now
         self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()
-        self._alternatives: set[str] = set()  # the signals of the pending waits for any of several
+        self._alternatives: set[str] = set()  # the signals that `wait_for_any` is waiting for
         self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
 
     def next_name(self, signals: Sequence[str], scope: str | None) -> str:

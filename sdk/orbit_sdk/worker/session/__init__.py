@@ -8,6 +8,9 @@ is to return it without running it. A `finish` can also start a *successor*, the
 free slot is *settled* once the server has committed the `finish` that freed it.
 
 A lease has *expired* when the worker's clock says so, and the server may still renew it or accept a result. It is
-*lost* when its end is certain, as after a refused renewal. Either one cancels the handler. A *late result* is the
-outcome of an attempt or step whose lease is lost. It can resolve a task that became UNKNOWN.
+*lost* when its end is certain, as after a refused renewal. Either one cancels the handler. *Late* work has lost its
+lease, but its result can still resolve a task that became UNKNOWN.
+
+An attempt of a Celery task that is not safe to repeat is *awaited*: even after its lease is lost, the server delays the
+task's next run until the attempt ends, and may let it finish its work.
 """

@@ -49,7 +49,7 @@ class Attempt:
 
     progress: tuple[int, str | None] | None = None  # Not sent yet.
     had_progress: bool = False
-    # The server rejects progress after a `finish`.
+    # The `finish` waits until the last progress is acknowledged, because the server rejects later progress.
     finish_awaits_progress: bool = False
     steps: Sequence[Mapping[str, Any]] = ()  # Of earlier attempts.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
@@ -63,13 +63,13 @@ class Attempt:
     expired: bool = False
     lost: bool = False
 
-    # The next three are for a Celery task that is not safe to repeat. Stopping it would leave its work half done.
+    # The next three are for awaited attempts, which would leave their work half done if they were stopped.
     outlives_lease: bool = False  # A lost lease neither kills the handler nor frees the slot.
-    is_awaited: bool = False  # Even after the lease is lost, the server delays the task's next run until this one ends.
+    is_awaited: bool = False
     must_stop: bool = False  # The server has refused a renewal, and has not allowed the handler to continue.
 
     open_step: str | None = None  # The latest step with `once=True` that has begun.
-    # Its reconcile function must not be called while the handler may still do the work.
+    # A step has a reconcile function, which must not be called while the handler may still do the work.
     has_reconciled_step: bool = False
 
     def __repr__(self) -> str:
@@ -77,15 +77,16 @@ class Attempt:
 
     @property
     def keeps_place(self) -> bool:
-        """Whether the task stays RUNNING, with its keys, for as long as the handler outlasts its time limit."""
+        """Whether the server keeps the task RUNNING while its handler outlasts its time limit.
+
+        Otherwise the task would expire although it may still succeed, or another with its key would start beside it.
+        """
         ends_by_expiring = self.expires_at < self.hard_deadline
         return ends_by_expiring or "exclusive" in self.task or "sequence_key" in self.task
 
     @property
     def reports_its_end(self) -> bool:
-        """Whether the server must learn when the handler ends, even without a lease, so that no retry or task with its
-        key runs beside it.
-        """
+        """Whether the server must learn when the handler ends, even without a lease."""
         return self.is_awaited or self.keeps_place
 
     @property

@@ -1,4 +1,4 @@
-"""Defines the state that a worker keeps for one connection."""
+"""The worker's state for one connection."""
 
 import enum
 from dataclasses import dataclass

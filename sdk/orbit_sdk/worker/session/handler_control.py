@@ -45,7 +45,7 @@ class HandlerControl:
                 self._cancel_without_lease(attempt)
 
     def lose_lease(self, attempt: Attempt) -> None:
-        """Give up an attempt whose lease is lost, and cancel its handler.
+        """Give up the attempt, and cancel its handler.
 
         Renewals may continue as a sign that it still runs. A reconcile function could otherwise find no effect just
         before the handler completes the work.
@@ -87,7 +87,7 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
     if report is None:
         return Event("task_ended", fields)
     runs_again = task_state in ("SCHEDULED", "READY")
-    # This is the backoff of a failed step.
+    # A wait with an error code is the backoff of a failed step.
     waits_to_retry = report.wait and report.code and runs_again
     if report.outcome == "FAILED" or waits_to_retry:
         fields |= {"code": report.code, "message": report.message}

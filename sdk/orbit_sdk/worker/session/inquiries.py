@@ -33,7 +33,7 @@ class Inquiries:
         self.are_due = False
         self.taken: deque[Inquiry] = deque()
         self._is_asking = False
-        # The inquiries that count against CALLS_MAX.
+        # When each call becomes slow. Only these count against CALLS_MAX.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
         self._unsent: deque[Inquiry] = deque()

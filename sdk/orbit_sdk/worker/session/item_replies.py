@@ -15,7 +15,7 @@ from orbit_sdk.worker.session.outgoing import LateWork, Outgoing
 from orbit_sdk.worker.session.renewals import finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
 
-_MESSAGE_LENGTH_MAX = 4096  # The server's limit for the message of an error.
+_MESSAGE_LENGTH_MAX = 4096  # The server's limit.
 
 
 class ItemReplies:
@@ -74,11 +74,11 @@ class ItemReplies:
             return
         if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
             return
-        # The lease is lost. The server may still let a Celery task that is not safe to repeat finish its work.
+        # The lease is lost. The server may still let an awaited attempt finish its work.
         attempt.must_stop |= not item.may_continue
         if attempt.phase is Phase.RUNNING and attempt.attempt_id in self._slots:
             self._control.lose_lease(attempt)
-        # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
+        # A refusal is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
     def _on_stepped(self, report: StepReport, item: frames.StepResult, sent_at: float, now: float) -> None:
         self._late.steps.discard(report)

@@ -25,8 +25,8 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # The server limits the unanswered frames. Other requests leave 16 for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
-# Bulk data in the socket would delay renewals. Each kind of request has its own window, so that logs cannot make
-# results wait.
+# The limit on unanswered bytes, which would delay renewals. It applies to each kind of request separately, so that logs
+# cannot make results wait.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _SERVER_TYPES = {frame.__struct_config__.tag for frame in get_args(server_frames.ServerMessage)}
@@ -164,7 +164,7 @@ class Requests:
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
         while queue and len(subjects) < MESSAGE_ITEMS_MAX:
             item = worker_frames.encode(item_of(queue[0]))
-            size = len(item) + 1  # with its comma
+            size = len(item) + 1
             if size > bytes_left and subjects:
                 break
             bytes_left -= size
@@ -216,14 +216,14 @@ def release_item(attempt: Attempt) -> worker_frames.ReleaseItem:
 
 
 def log_item(attempt: Attempt) -> worker_frames.LogItem:
-    """Remove the attempt's unsent log lines, and return them."""
+    """This removes the lines from the attempt."""
     unsent, attempt.log = attempt.log or LogBuffer(), None
     dropped = min(unsent.dropped, worker_frames.LOG_LINES_DROPPED_MAX)
     return worker_frames.LogItem(attempt.attempt_id, attempt.fencing_token, unsent.text, dropped)
 
 
 def renewal_item(attempt: Attempt) -> worker_frames.RenewItem:
-    """Remove the attempt's unsent progress, and return it."""
+    """This removes the progress from the attempt."""
     unsent, attempt.progress = attempt.progress, None
     progress = None if unsent is None else worker_frames.Progress(*unsent)
     return worker_frames.RenewItem(attempt.attempt_id, attempt.fencing_token, progress)

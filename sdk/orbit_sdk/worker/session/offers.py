@@ -42,7 +42,7 @@ class Offers:
         self._leases = leases
         self._run = run
         self.reserve: Reserve | None = None
-        # The server may not have committed these attempts' holds yet.
+        # The attempts that have snoozed with a hold, which the server may not have committed yet.
         self._holding: list[Attempt] = []
 
     @property
@@ -95,7 +95,7 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Release all offers of the attempt's queue, even for a hold of one key, because offers name no key."""
+        """Release all offers of a held queue. Offers do not name their fairness key, so a key's hold does this too."""
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
 
@@ -128,14 +128,14 @@ class Reserve:
         self._suspended_until = -math.inf
 
     def task_finished(self, now: float, reply_seconds: float) -> None:
-        # The claim after a finish takes about as long as the reply.
+        # A refill is about two round trips: the finish, and the claim after it.
         self._finished_at.append(now)
         latest_refill_seconds = min(2 * reply_seconds, REFILL_SECONDS_MAX)
         self._refill_seconds += (latest_refill_seconds - self._refill_seconds) / _AVERAGED_REFILLS
         self._review_if_empty(now)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
-        """Note an offer. A limited task has a permit that others may wait for, so it must not wait for a slot."""
+        """A *limited* task counts against a limit, so it would hold up others while it waits for a slot."""
         if is_limited:
             self._suspended_until = now + SUSPENSION_SECONDS
             self.review_at = now
@@ -147,7 +147,9 @@ class Reserve:
             self.review_at = now
 
     def review(self, now: float, waiting_since: float | None) -> bool:
-        """Update `size`, and return whether to release the tasks without a slot. The oldest is `waiting_since`."""
+        """Update `size`, and return whether to release the tasks without a slot, the oldest of which has waited since
+        `waiting_since`.
+        """
         is_suspended = now < self._suspended_until
         must_release = waiting_since is not None and (is_suspended or now > self._release_at(waiting_since))
         if must_release or is_suspended:

@@ -57,7 +57,7 @@ class Outgoing:
         return attempt.attempt_id not in self.logs
 
     def next_finishes(self) -> Iterator[Attempt]:
-        """Yield the attempts whose `finish` can start a successor. Behind a window of results, the start would wait."""
+        """Yield the attempts whose `finish` is sent at once, and so can start a successor without delaying it."""
         if not self._requests.has_room_for("finish"):
             return
         bytes_ahead = 0
@@ -103,7 +103,6 @@ class Outgoing:
             self._ids_left_in_log_round.extend(self.logs)
 
     def _take_attempts_with_due_logs(self) -> Iterator[Attempt]:
-        """Yield the finished attempts and then the rest of the round. The caller can stop at any point."""
         for attempt in self.finishes:
             if attempt.attempt_id in self.logs:
                 yield self.logs.pop(attempt.attempt_id)
@@ -120,7 +119,8 @@ def take_batch[T](queue: deque[T]) -> list[T]:
 @dataclass(slots=True)
 class LateWork:
     are_results_accepted: bool = False
-    # The server refuses their renewals, but learns from them that a retry, or the next task with the key, must wait.
+    # The handlers that still run without a lease. The server refuses their renewals, but learns from them that a retry,
+    # or the next task with the key, must wait.
     running: set[Attempt] = field(default_factory=set)
     finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
     # The unacknowledged results of steps with `once=True`.

@@ -45,8 +45,6 @@ class State(enum.Enum):
 
 
 class WorkerProtocol:
-    """One worker's session, which can span several connections."""
-
     def __init__(self, profile: Profile, host: Host, *, numbers: Numbers = Numbers.EXACT) -> None:
         self.profile = profile  # Announced in the next `hello`.
         self._host = host
@@ -85,8 +83,9 @@ class WorkerProtocol:
 
     @property
     def is_drained(self) -> bool:
-        """Whether the worker has nothing left to tell the server. That also sends `drained` when a lease expires,
-        although the worker may still have a result.
+        """Whether the worker has nothing left to tell the server.
+
+        `drained` does not prove that, because the server also sends it after the last lease has expired.
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
@@ -162,7 +161,6 @@ class WorkerProtocol:
     # -- Receiving offers and notifications
 
     def receive(self, text: str, now: float) -> None:
-        """Handle one frame. Raises ProtocolViolation."""
         self.connection.last_received_at = now
         message = read_frame(text)
         try:
@@ -329,8 +327,9 @@ class WorkerProtocol:
     # -- Timers
 
     def expire(self, now: float) -> None:
-        """Cancel handlers whose lease has expired. Call it regularly, connected or not. Their renewals continue: if the
-        server accepts one, no other worker gets the task.
+        """Cancel handlers whose lease has expired. Call it regularly, connected or not.
+
+        Their renewals continue: if the server accepts one, no other worker gets the task.
         """
         self.inquiries.expire(now)
         self._control.cancel_expired(now)
@@ -338,7 +337,6 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """Free the slot of a handler that has ended, and queue its outcome, if it has one."""
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
         if attempt.reports_its_end and has_given_up_lease:

@@ -1,4 +1,8 @@
-"""Decides when leases are renewed. Progress is sent with a renewal, so new progress makes one early."""
+"""Decides when leases are renewed. Progress is sent with a renewal, so new progress makes one early.
+
+Handlers without a lease (`LateWork.running`) are renewed too, only to show that they still run. The server rejects
+progress after a `finish`, so `finish_after_progress` queues that once the last progress has been sent.
+"""
 
 from collections import deque
 
@@ -54,7 +58,7 @@ class Renewals:
 
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
         for attempt in attempts:
-            # An awaited task may run on without a lease, and only the reply to a renewal can tell it to stop after all.
+            # Only the reply to a renewal can tell an awaited attempt without a lease to stop, so it asks at every scan.
             is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
         return self._requests.frame(Renew, list(map(renewal_item, attempts)), subjects=attempts, sent_at=now)

@@ -56,7 +56,6 @@ class Resumption:
             self._outgoing.finishes.append(attempt)
 
     def _give_up_unknown_attempt(self, item: HeldAttempt, *, was_never_received: bool) -> None:
-        """Release an attempt that only the server lists, unless its handler may have run."""
         attempt_id = item.attempt_id
         if item.state == "RESERVED":
             self._outgoing.releases.append(Attempt(attempt_id, item.fencing_token, {}))
@@ -66,5 +65,5 @@ class Resumption:
             self._slots.add(undelivered)
             self._outgoing.releases.append(undelivered)
         else:
-            # It may still be running.
+            # Its handler may have run, so it cannot be released.
             self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item.task_id)

@@ -30,7 +30,7 @@ class Slots:
         self.concurrency = concurrency
         self.policy = Policy.AGED
         self.starting = 0
-        self.running = 0  # Including those without a lease.
+        self.running = 0  # Handlers, including those without a lease.
         self.running_without_lease = 0
         # Slots whose child process is still starting. They get no task, whose timeout would run in the meantime.
         self.unready = 0
@@ -76,7 +76,7 @@ class Slots:
         self._attempts[attempt.attempt_id] = attempt
 
     def remove(self, attempt: Attempt) -> None:
-        """Remove the attempt. A handler that is still running keeps its slot."""
+        """A handler that is still running keeps its slot."""
         self._attempts.pop(attempt.attempt_id, None)
         self._unsettled.discard(attempt)
 
@@ -107,7 +107,7 @@ class Slots:
         return self.offers()[max(0, self.free) :]
 
     def _is_waiting(self, attempt: Attempt) -> bool:
-        """Whether an entry still waits for a slot. A revoked or released offer stays in the heap."""
+        """A revoked or released offer stays in the heap, and is skipped."""
         is_current = self._attempts.get(attempt.attempt_id) is attempt
         return is_current and attempt.phase in (Phase.OFFERED, Phase.STARTED_AHEAD)
 

@@ -8,5 +8,6 @@ A *child* is a process, for handlers with `process=True` and for Celery's prefor
 `children.py` controls one, and `processes.py` runs inside it. Its *job* is one attempt, and its *index* is its number
 in the pool. An *overseer* is a function that a child sends to the worker, for limits that it cannot enforce itself.
 
-An outcome is *announced* to the worker before its observers run, so that it can be reported even if they block.
+A handler's outcome is *announced* to the worker before its observers run, so that it can be reported even if they
+block.
 """

@@ -115,7 +115,6 @@ class _Runner(threading.Thread):
 def _watch(
     runners: Sequence[_Runner], changed: threading.Event, ended: threading.Event, on_failure: Callable[[], None]
 ) -> None:
-    """Wait until a job fails or hangs, and then call `on_failure` until the block has ended."""
     while not (changed.wait(WATCH_SECONDS) and ended.is_set()):
         for runner in runners:
             runner.stopping.unchecked_seconds += WATCH_SECONDS

@@ -95,7 +95,10 @@ class Child:
         credentials: Callable[[], Credentials],
         on_outcome: Callable[[Outcome], None],
     ) -> Report:
-        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
+        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone.
+
+        The child is killed if it outlasts its timeout, if its overseer says so, or soon after it loses its lease.
+        """
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None
         sent_status = (sent_cancel_reason, job.lease_ends_at, job.credentials)
@@ -130,7 +133,7 @@ class Child:
                 # around that function is allowed to finish.
                 continue
             if attempt.is_awaited and attempt.must_stop:
-                # The server has not allowed the attempt to continue, and the task's next run waits for its end.
+                # This Celery task has lost its lease and may not continue. Its next run waits for its end.
                 break
             if context.cancel_reason != sent_cancel_reason:
                 # The child must be told first, because the overseer can block on a database.
@@ -161,9 +164,7 @@ class Child:
             self._pipe.send(None)
 
     def end(self, *, timeout: float = 1.0, spares_descendants: bool = False) -> None:
-        """Wait for the exit, and then kill the process group, unless `spares_descendants` is set and the exit was
-        clean.
-        """
+        """Wait for the exit, and then kill what is left of the child's process group."""
         deadline = elapsed() + timeout
         with suppress(OSError):
             # The pipe becomes readable when the child exits. Unlike `join`, this works even if the template has died.

@@ -59,7 +59,6 @@ def _execute(handler: Handler, context: Context, ending: _Ending) -> Report:
 async def execute_coroutine(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
-    """A cancellation that Orbit asked for is CANCELED, and any other is a failure."""
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -82,7 +81,7 @@ async def execute_coroutine(
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:
-    """Announce the running handler's result early, as a Django task does before it sends `task_finished`."""
+    """Announce the handler's result early, as a Django task does before it sends `task_finished`."""
     ending = _ending.get()
     if ending is not None:
         ending.announce(partial(outcomes.report_of_result, result), has_receivers)
@@ -96,7 +95,10 @@ def will_raise(error: BaseException, *, has_receivers: bool) -> None:
 
 @dataclass
 class _Ending:
-    """Ends an attempt in this order: announce the outcome, log it, and free the variables that logging may read."""
+    """Ends an attempt (unrelated to the server's endings).
+
+    It announces the outcome, logs it, and only then frees the variables that logging may read.
+    """
 
     context: Context
     with_traceback: bool

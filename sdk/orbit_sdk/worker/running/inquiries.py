@@ -44,7 +44,6 @@ def find_answer(
     with_traceback: bool,
     publisher: ChildPublisher | None = None,
 ) -> Answer:
-    """Never raises."""
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
     context = Context(
@@ -82,7 +81,7 @@ def _find_answer(
 
 
 def wait_in_lasting_loop(awaitable: Awaitable[object], task: OfferedTask) -> object:
-    """The async ORM uses this thread's connections."""
+    """For Django's async tasks. The async ORM uses this thread's connections."""
 
     async def call() -> object:
         return await awaitable
@@ -142,8 +141,6 @@ def _answer_of(return_value: Done | NotDone | None, *, is_step: bool) -> Answer:
 
 
 class InquiryThreads:
-    """It belongs to the connection's loop."""
-
     def __init__(
         self,
         inquiries: Inquiries,

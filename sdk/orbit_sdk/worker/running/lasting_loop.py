@@ -1,8 +1,8 @@
 """Runs the coroutines of attempts that have a thread, such as async Django tasks, in one event loop per process.
 
-Attempts share the loop, because a module-level client binds its connections to one. A thread charges delays of the loop
-to the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt, unless it keeps
-sockets open in the shared one.
+Attempts share the loop, because a module-level client binds its connections to one. A watching thread measures how long
+each task's code blocks the loop. After BLOCKING_SECONDS, that task gets a new loop for each attempt, unless it keeps
+sockets open in the shared one. A `_Run` is one attempt, and a `_History` covers all attempts with one task name.
 """
 
 import asyncio
@@ -157,7 +157,7 @@ class _LastingLoop:
         history = self._histories[name]
         self._runs.add(run)
         self._needs_watching.set()
-        self._entry.release()  # `_enter` has acquired it in the attempt's thread.
+        self._entry.release()
         self._owners[asyncio.current_task()] = run
         _current.set(run)
         try:

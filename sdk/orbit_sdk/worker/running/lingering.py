@@ -41,7 +41,7 @@ class LingeringAttempts:
         return due
 
     def ended(self, attempt: Attempt) -> bool:
-        """Return whether the outcome is already reported."""
+        """Forget the attempt, and return whether it was already reported."""
         self._known.pop(attempt, None)
         return self._reported_at.pop(attempt, None) is not None
 

@@ -1,4 +1,4 @@
-"""Lets a handler in a child set an overseer, as the Celery integration does for time limits and slow hooks."""
+"""Lets a handler in a child set an overseer, as the Celery integration does for time limits."""
 
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -21,5 +21,5 @@ to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_work
 
 
 def set_overseer(overseer: Overseer | None) -> None:
-    """The earlier overseer's report is void once this has returned."""
+    """Once this has returned, the worker disregards a report from the previous overseer."""
     to_worker.get()(SetOverseer(overseer))

@@ -1,6 +1,6 @@
 """Keeps the children. Starting, supervising and ending each one happens in a thread.
 
-A child whose index is below the pool's `size` has a successor when it ends. Any other was started on demand.
+A child whose index is below the pool's `size` is replaced when it ends. Any other was started on demand.
 """
 
 import enum
@@ -35,7 +35,7 @@ class Loss(enum.Enum):
 
 
 def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
-    """Return the report of a lost attempt, or None to let its lease expire."""
+    """None lets the attempt's lease expire."""
     if loss is Loss.NOT_STARTED:
         return failure("PROCESS_NOT_STARTED", message, retryable=True)
     if context.cancel_reason == "LEASE_LOST":  # The child's death is the consequence, not the cause.
@@ -46,7 +46,7 @@ def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
 @dataclass(frozen=True)
 class PoolOptions:
     start: StartProcess
-    size: int = 0  # This many children are kept ready. Others start when a task needs one.
+    size: int = 0  # the children that are kept ready
     routine: Routine = Routine()
     on_loss: Callable[[Attempt, Context, Loss, str], Report | None] = lambda attempt, *loss: report_of_loss(*loss)
 
@@ -198,7 +198,7 @@ class Pool:
                 self._idle.append(future)
 
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
-        """In another thread, end `old` and start its successor, if it has one. The caller holds the lock."""
+        """In another thread, end `old` and start its replacement, if it needs one. The caller holds the lock."""
         future: Future[Child] = Future()
         future.add_done_callback(lambda _: self._on_started())
         needs_successor = old is None or index < self._options.size

@@ -67,7 +67,7 @@ class Job:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Announces a report, which is sent again when the child is free."""
+    """Announces a report, which is sent again after the job's cleanup."""
 
     report: Report | None
     has_receivers: bool = False
@@ -228,7 +228,7 @@ class _JobRunner:
                 time.sleep(PROGRESS_SECONDS)
                 with self._lock:
                     if self._running is None:
-                        self._next_progress_at = 0.0  # The next report starts another thread.
+                        self._next_progress_at = 0.0
                         return
                     self._flush_progress()
 

@@ -97,7 +97,8 @@ class Runners:
 
     def withdraw(self, attempt: Attempt) -> None:
         if self.coroutines.withdraw(attempt.attempt_id):
-            # A wait until a time that has passed queues the task again, and uses none of its retries.
+            # This coroutine has not begun, because its loop is blocked. A wait that is already over queues the task
+            # again without using a retry.
             until = format_instant(OfferedTask(attempt.task).available_at)
             self._on_end(attempt, Report("WAITING", wait=encode_text({"until": until})))
 
@@ -159,7 +160,7 @@ class ThreadPool:
         self._usable = 0  # threads that are neither stuck nor about to end
 
     def submit(self, job: Callable[[], None], *, busy: int) -> None:
-        """Start a job, from one thread only. `busy` counts the unfinished jobs with this one. Raises RuntimeError."""
+        """Call it from one thread only. `busy` counts the unfinished jobs, including this one."""
         if self._usable < min(busy, self._size):
             self._start_thread()
         self._assign(job)
@@ -169,7 +170,7 @@ class ThreadPool:
         self._start_thread()
 
     def retire_one(self) -> None:
-        """End one thread, because a replaced one is available again."""
+        """End one thread, because a stuck one has returned."""
         self._assign(None)
 
     def _start_thread(self) -> None:
@@ -278,5 +279,6 @@ class CoroutineLoop:
     def _cancel(self, key: str) -> None:
         task = self._tasks.get(key)
         if task is not None:
-            # This goes behind the task's first step. A task cancelled before that would never report an outcome.
+            # This runs after the asyncio task has begun. If it were cancelled earlier, it would never report an
+            # outcome.
             task.get_loop().call_soon(task.cancel)

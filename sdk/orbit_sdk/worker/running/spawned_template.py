@@ -32,7 +32,7 @@ from orbit_sdk.worker.running.system.template import (
 
 
 class SpawnedTemplate:
-    """Starts children. `handlers` returns those whose modules the template imports. A dead template is replaced."""
+    """`handlers` returns those whose modules the template imports. A dead template is replaced."""
 
     def __init__(self, handlers: Callable[[], list[Handler]]) -> None:
         self._handlers = handlers

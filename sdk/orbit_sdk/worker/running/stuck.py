@@ -1,7 +1,7 @@
 """Finds stuck handlers. Python cannot kill a thread or a coroutine.
 
-A stuck handler whose task keeps its place may still succeed, but other tasks may be waiting for it. It is *hopeless*
-once it has outlasted its time limit by far. Only the end of the process then frees that place.
+The server keeps some tasks RUNNING while their handler is stuck (`Attempt.keeps_place`), and other tasks may wait for
+them. Such a handler is *hopeless* once it has outlasted its time limit by far. Only a restart then ends its task.
 """
 
 from orbit_sdk.errors import OrbitError
@@ -19,10 +19,10 @@ class WorkerStuck(OrbitError):
 
 
 class StuckHandlers:
-    """Watches the handlers that were cancelled. Used in the connection's event loop only."""
+    """Watches the handlers that were cancelled."""
 
     def __init__(self) -> None:
-        # The value is when the attempt was found to have ended, or None while it has not.
+        # The value is when the attempt was found lost or timed out, if it has been.
         self._watched: dict[Attempt, float | None] = {}
         self._stuck: set[Attempt] = set()
 
@@ -53,9 +53,7 @@ class StuckHandlers:
         return None
 
     def newly_stuck(self, now: float) -> list[Attempt]:
-        """A lease that expired only by the worker's clock does not count, because the server may still accept the
-        result.
-        """
+        """An expiry by the worker's clock alone does not count, because the server may still accept the result."""
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:

@@ -1,6 +1,7 @@
 """Keeps a cancelled coroutine's attempt from ending while its calls of `asyncio.to_thread` still run.
 
-Cancelling a coroutine does not stop such a call. If the attempt ended, the next task with its key would run beside it.
+Cancelling does not stop such a call. This matters only if a resource key or a sequence forbids another task to run
+beside it.
 """
 
 import asyncio

@@ -29,7 +29,10 @@ _forking = threading.local()
 
 @contextmanager
 def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
-    """Guards forks in the block. Those of the main thread usually belong to the program, and need `in_main_thread`."""
+    """Keep the worker's state from processes that are forked during the block.
+
+    The main thread's forks usually belong to the program, so they are covered only with `in_main_thread`.
+    """
     _guards.append(in_main_thread)
     try:
         yield
@@ -101,7 +104,7 @@ def _after_fork_in_child() -> None:
 
 
 def detach_private_descriptors() -> None:
-    """Points them to the null device. If they were closed, their objects could use a new file with that number."""
+    """Point the `detach_on_fork` channels to the null device. If closed, their numbers could go to other files."""
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private_channels):
         descriptor = _descriptor(channel)

@@ -23,9 +23,9 @@ _reapers: list[_Reaper] = []
 
 
 def guard_against_orphans() -> ExitStack:
-    """Start the reaper, except outside the main thread, where the program has processes of its own.
+    """Start the reaper, which spares processes that have their own Unix session.
 
-    Processes with their own session are spared.
+    A worker outside the main thread gets none, because its program has other processes, which must not be killed.
     """
     guard = ExitStack()
     can_run_python = not getattr(sys, "frozen", False)

@@ -31,7 +31,7 @@ def _all_processes() -> list[int]:
 
 
 def _is_orphan(pid: int, session: int, mark: int) -> bool:
-    import resource  # not at the top: Windows lacks it
+    import resource  # Windows lacks it.
 
     try:
         if os.getsid(pid) != session or resource.prlimit(pid, resource.RLIMIT_RSS)[0] != mark:

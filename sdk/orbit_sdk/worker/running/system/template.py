@@ -9,8 +9,8 @@ Forking the running worker itself would copy its locks and sockets in an unknown
 3. The worker sends the function to run on the channel. The child reads it, and closes its copy of the channel.
 4. When the child exits, the template sends the exit code on the channel.
 
-Every child inherits the file and the deadline that a rotating log handler had at the worker's start. Once that file is
-full or due, each child would rotate again, and so delete a backup.
+Every child inherits a rotating log handler's file and deadline. Once that file is full or due, each child would rotate
+again, and so delete a backup. `follow_rotations` makes the handler switch to the current file instead.
 """
 
 import atexit
@@ -48,7 +48,6 @@ class TemplateLink:
         self._requests = requests
 
     def start(self, target: Target, pipe: Connection) -> ForkedProcess:
-        """Fork a child that runs `target`. Raises OSError or EOFError."""
         channel, other_end = Pipe()
         detach_on_fork(channel)
         with other_end:
@@ -74,7 +73,7 @@ class TemplateLink:
 
 
 class Template(TemplateLink):
-    """A template that is a copy of the worker. Creating it forks the worker. Raises OSError or ConfigError.
+    """A template that is forked from the worker itself. Raises OSError or ConfigError.
 
     With `keeps_exit_handlers`, a child that ends with its worker also runs the `atexit` functions that it inherits.
     """
@@ -238,7 +237,7 @@ def _exit(status: int = 0) -> NoReturn:
 def _flush_output() -> None:
     for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
         if stream is not None:
-            with suppress(OSError, ValueError):  # It is closed.
+            with suppress(OSError, ValueError):
                 stream.flush()
 
 
@@ -251,7 +250,7 @@ class LateState:
 
     @classmethod
     def of_this_process(cls) -> Self:
-        import resource  # not at the top: Windows lacks it
+        import resource  # Windows lacks it.
 
         environ = {name: value for name, value in os.environ.copy().items() if name.lstrip("_").startswith("ORBIT_")}
         return cls(environ, resource.getrlimit(resource.RLIMIT_RSS))
@@ -283,7 +282,7 @@ def unshareable_resource(*, apart_from: int) -> str | None:
 
 
 def _is_shareable(descriptor: int) -> bool:
-    import fcntl  # not at the top: Windows lacks it
+    import fcntl  # Windows lacks it.
 
     mode = os.fstat(descriptor).st_mode
     if stat.S_ISSOCK(mode):
@@ -295,7 +294,7 @@ def _is_shareable(descriptor: int) -> bool:
 
 
 def disown_resources() -> None:
-    """Leave the input, processes, temporary files and buffered log records to the process that created them."""
+    """Leave the input, processes, temporary files and buffered log records to the parent."""
     with open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), 0)
     python.forget_children_and_finalizers()

@@ -89,7 +89,7 @@ def collecting_zombies() -> Iterator[None]:
 
 def _is_subreaper() -> bool:
     try:
-        import ctypes  # not at the top: Python can be built without it
+        import ctypes  # Python can be built without it.
     except ImportError:
         return False
     flag = ctypes.c_int()

@@ -4,7 +4,7 @@
 unavailable, the task is *postponed*: it runs again after a pause, without using a retry.
 
 A *flow* is a chain, a group or a chord, and each of its *parts* is a task or a nested flow. The *publisher* is the
-client that submits and reads child tasks. The package for workflows defines `Work` and the terms for steps.
+client that submits and reads child tasks. `worker.workflows` defines `Work` and the terms for steps.
 """
 
 from orbit_sdk.worker.handling import full_errors as full_errors  # Celery finds stored classes only in loaded modules.

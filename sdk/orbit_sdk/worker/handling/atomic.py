@@ -1,9 +1,7 @@
 """Runs atomic tasks and steps, and submits their children once the transaction has committed.
 
-A completion record commits with the function's writes, and has its result for later attempts and inquiries. This module
-must not import Django, so the Django integration implements `CompletionRecords`.
-
-Any attempt or inquiry that finds its record can submit the children.
+A completion record has the result and the children, so any later attempt or inquiry can submit those. This module must
+not import Django, so the Django integration implements `CompletionRecords`.
 """
 
 import inspect
@@ -37,7 +35,7 @@ from orbit_sdk.worker.workflows.reconciling import Done, NotDone
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
 
-# A postponed task counts as due for this many attempts, about a minute. A worker with `--burst` then exits without it.
+# A worker with `--burst` waits for a postponed task for this many attempts, about a minute, and then exits without it.
 DUE_ATTEMPTS_MAX = 10
 PAUSE_SECONDS_MAX = 30
 
@@ -60,16 +58,13 @@ class AtomicWork:
 
 
 class CompletionRecords(Protocol):
-    """The records in a project's databases.
-
-    Results are JSON text. Before a method returns a committed result, it submits the work's children.
-    """
+    """Results are JSON text. Before a method returns a committed result, it submits the work's children."""
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
-        """Return the committed result, or else None after barring the tokens up to `last_token` from committing."""
+        """Return the committed result. Without one, bar attempts up to this fencing token from committing."""
 
     async def in_database_thread(self, function: Callable[[], object]) -> object:
         """Call `function` in a thread in which an async task may make queries."""
@@ -89,7 +84,7 @@ def run_atomic_task(
     *,
     may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
-    """Return the task's result, and call `function` for it unless it is committed already.
+    """Return the committed result, or else call `function`.
 
     After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes.
     """
@@ -151,10 +146,7 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
-    """Return an atomic step's committed result.
-
-    The task may catch the function's exception and continue, so earlier attempts are first barred from committing.
-    """
+    """The task may catch the step's exception and continue, so earlier attempts are first barred from committing."""
     try:
         return records.run(work, function)
     except RecordUnavailable, ChildrenDelayed:
@@ -212,8 +204,8 @@ class ChildrenDelayed(Exception):
 def submit_children(parent: Parent, publications: Iterable[Publication]) -> None:
     """Raises ChildrenDelayed, or Unknown if Orbit refuses a child.
 
-    A failure would say that the work has had no effect, and a success would drop the child. Each inquiry about an
-    UNKNOWN task submits the child again.
+    Failing the task would say that the work has had no effect, and a success would drop the child. Each inquiry about
+    an UNKNOWN task submits the child again.
     """
     for key, child in publications:
         try:
@@ -233,7 +225,7 @@ def _submit(parent: Parent, key: str, child: SubmitTask) -> None:
         publisher.publish(
             key, replace(child, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
         )
-    except FailedPrecondition:  # The task has ended or started again, so this token adds no children.
+    except FailedPrecondition:  # The task has ended or started again, so this attempt may not add children.
         publisher.publish(key, _without_parent(parent, child))
 
 

@@ -1,4 +1,9 @@
-"""Submits the child tasks of a handler, for `Context`."""
+"""Submits the child tasks of a handler, for `Context`.
+
+A *branch* is a thread or an asyncio task that the handler starts. Its children's keys are derived from their content,
+so a changed child would look new and run twice. So a branch submits a new child only once this attempt has repeated the
+recorded ones.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -35,7 +40,7 @@ def publish_child(
     check: CancelCheck,
     pause: Callable[[float], object],
 ) -> Work:
-    """Submit the child that `build` returns. `pause` sleeps in the caller's thread, or in its event loop."""
+    """`pause` sleeps in the caller's thread, or in its event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
     if given_key is None and keys.is_in_branch():
@@ -63,7 +68,8 @@ class _Publication:
             accepted = yield Call(keys.repeat_numbered, arguments, blocks=True)
             if accepted is not None:
                 return accepted
-        # Later attempts do not repeat the calls in a step or those that undo, so these must not be recorded.
+        # Later attempts skip a finished step, and may not be cleaning up after a cancel, so they would never repeat
+        # this child.
         if steps is None or steps.may_be_in_step or self.check.is_undo:
             return (yield from self._submit(key, is_derived=True))
 
@@ -81,7 +87,7 @@ class _Publication:
             yield from self.parent._steps.move_on()
 
     def _submit(self, key: str, *, is_derived: bool) -> Work:
-        # A canceled task gets past the children of its earlier attempts, so that it can undo what followed them.
+        # A canceled task may not add children. It may repeat earlier ones, to reach the code that undoes their work.
         is_repeat = self.check.refuses and self.parent.attempt > 1 and (yield from self._exists(key))
         if not is_repeat:
             if self.parent._steps is None:
@@ -130,10 +136,7 @@ def gather_children(
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
-    """Return the work of `ctx.gather`.
-
-    The call is counted at once, because its work may run later in another branch.
-    """
+    """The call is numbered at once, because its work may run later in another branch."""
     naming = steps.name_gather(name, children, check, strict=strict)
     return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
 

@@ -1,6 +1,7 @@
 """Defines `ctx`, the first argument of a handler.
 
-Its private members are hidden from handlers, but the worker uses them. Integrations go through `AttemptState`.
+Its private members are hidden from handlers, but the worker uses them. Integrations go through `AttemptState`. Steps
+and waits are `Work` generators, which `drive` runs in a thread and `adrive` in a coroutine.
 """
 
 import asyncio
@@ -50,7 +51,7 @@ from orbit_sdk.worker.workflows.waits import NO_DEFAULT, checked_signals
 from orbit_sdk.worker.workflows.work import Work, aperform, perform
 
 T = TypeVar("T")
-Progress = tuple[int, str | None]  # percent and message
+Progress = tuple[int, str | None]
 
 
 class Context:
@@ -341,7 +342,7 @@ class Context:
         return default
 
     def _run(self, work: Work) -> Any:
-        """Do the work of a step or a wait. For an async handler, return a coroutine that does the work."""
+        """For an async handler, return a coroutine that does the work."""
         if not self._require_steps().in_coroutine:
             return drive(work, perform)
         return self._coroutine_steps.track(work)

@@ -29,7 +29,7 @@ class CoroutineSteps:
             finished.set_result(None)
 
     async def wait_until_ended(self) -> bool:
-        """Return whether all coroutines had started."""
+        """Return False if a step was never awaited."""
         while self._running:
             await asyncio.wait(self._running)
         never_awaited = [

@@ -1,4 +1,4 @@
-"""Connects a workflow's attempt to the keys of the tasks that it enqueues."""
+"""Gives a workflow's `enqueue()` calls idempotency keys, so that later attempts enqueue nothing twice."""
 
 from contextlib import AbstractContextManager, nullcontext
 
@@ -7,7 +7,7 @@ from orbit_sdk.worker.handling.context import Context
 
 
 def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
-    """Return the context for one run of a task's function. `when` says whether the task is declared with steps."""
+    """`when` says whether the task is declared with steps."""
     if not when or ctx._steps is None:
         return nullcontext()
     workflow = workflow_calls.Workflow(

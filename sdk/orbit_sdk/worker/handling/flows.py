@@ -45,7 +45,7 @@ _RESULTS_OF: Final = "$orbit.results_of"
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
-    """Run a flow, and return its result. If one of its parts fails, the flow fails with that part's error."""
+    """If a part fails, the flow fails with that part's error."""
     try:
         flow = expanded(payload["flow"])
         result = _run(ctx, flow, payload.get("given", []))
@@ -89,7 +89,7 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
-    # `gather` must not convert a wrapped result back, because it is passed on as JSON.
+    # `gather` must not restore a result's Python types, because it is passed on as JSON.
     for child in children:
         ctx._result_readers[child.handler, child.handler_version] = lambda result: result
     children = [replace(child, expires_in_ms=_shortest(child.expires_in_ms, expires_in_ms)) for child in children]
@@ -101,7 +101,8 @@ def _shortest(*limits_ms: int | None) -> int | None:
 
 
 def _with_decimals_marked(ctx: Context, value: Any) -> Any:
-    # A worker with `decimals=True` reads floats as Decimals too. It cannot tell which to mark, so it marks none.
+    # `marked` makes Decimals survive JSON. A worker with `decimals=True` reads floats as Decimals too, so it cannot
+    # tell which to mark.
     return value if ctx._require_steps()._numbers is Numbers.DECIMAL else marked(value)
 
 
@@ -126,7 +127,8 @@ def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any
     if _is_nested_flow(part):
         return shortened(_with_decimals_marked(ctx, {"flow": part, "given": given}))
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]
-    # A group's result is a list whose items are wrapped one by one. The task needs the list wrapped as a whole.
+    # A value that was converted to JSON is *wrapped* in a marker. A group's results are wrapped one by one, but the
+    # task needs the list wrapped as a whole.
     args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]
     return _with_decimals_marked(ctx, payload_of(args, part["kwargs"]))
 
@@ -150,7 +152,6 @@ def _receiver(part: Mapping[str, Any]) -> str | None:
 
 
 def built_in_handler(name: str, version: str) -> Handler | None:
-    """Return the named handler if every worker has it without registering it."""
     is_flow = (name, version) == (FLOW_HANDLER, FLOW_VERSION)
     return Handler(name, version, run_flow, RunIn.THREAD, reader=None, steps=True) if is_flow else None
 

@@ -64,7 +64,7 @@ class Handler:
     sensitive: bool = False
     # A lost lease neither kills such a Celery handler nor frees its slot, unless the task is repeatable or exclusive.
     outlives_lease: bool = False
-    # The worker calls this after it has killed the handler's process for an overseer.
+    # Called after the worker has killed the handler's process, as for a Celery time limit.
     on_kill: Callable[[Context, Report], None] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -148,7 +148,7 @@ class Handlers:
 
 
 def _size_in_hello(name: str, version: str, *, has_reconcile: bool) -> int:
-    size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1  # with its comma
+    size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1
     return size + _DECLARATION_BYTES if has_reconcile else size
 
 
@@ -168,7 +168,7 @@ def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
         raise ConfigError(f"{name}: a handler must take two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:
         return None
-    # The function's other annotations may need imports that only type checkers make.
+    # Only this annotation is resolved, because the others may need imports that only type checkers make.
     holder = type("Holder", (), {"__annotations__": {"payload": parameters[1].annotation}})
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     try:

@@ -16,7 +16,7 @@ from orbit_sdk.worker.reporting.masking.scopes import masked
 from orbit_sdk.worker.reporting.observers import errors_printed
 
 _OWN_LOGGER = "orbit_sdk.handler"
-# The function that appends to the log of the running handler's task.
+# Appends to the running task's log.
 writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)
 
 

@@ -1,7 +1,8 @@
 """Resets Django's database connections around each task, as Django does around each web request.
 
-In a program without Django, these functions do nothing. On SQLite, a transaction that has read cannot wait for the
-write lock, so a worker takes that lock when the transaction begins.
+In a program without Django, these functions do nothing. In a test, a task *borrows* the test's connections, whose
+transactions must stay open. On SQLite, a transaction that has read cannot wait for the write lock, so a worker takes
+that lock when the transaction begins.
 """
 
 import asyncio
@@ -51,7 +52,7 @@ def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
 
 @contextmanager
 def borrowed_connections() -> Iterator[None]:
-    """For the in-memory Orbit: roll back what the block leaves open, but keep the test's own transactions."""
+    """Let a task use a test's connections: roll back what the block leaves open, but keep the test's transactions."""
     connections = _connections()
     if connections is None:
         yield
@@ -83,7 +84,6 @@ def borrowed_blocks(alias: str) -> int | None:
 
 
 def has_own_transaction() -> bool:
-    # A transaction that the task has borrowed from a test does not count.
     connections = _connections()
     if connections is None:
         return False
@@ -121,7 +121,7 @@ def _is_in_transaction(connection: Any) -> bool:
 
 
 class ResettingExecutor(ThreadPoolExecutor):
-    """The default executor of an event loop. Its threads outlive the tasks, and must not keep their connections."""
+    """An event loop's default executor. Its threads outlive tasks, and must not keep their connections."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         def call() -> T:
@@ -164,10 +164,7 @@ class DatabaseThreads:
 
     @asynccontextmanager
     async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
-        """Run the block's `sync_to_async` calls in a thread of their own.
-
-        The block ends only when its thread is idle, because a cancelled coroutine's last call may still be running.
-        """
+        """The block ends only when its thread is idle, because a cancelled coroutine's last call may still run."""
         if _connections() is None:
             yield None
             return

@@ -1,11 +1,14 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/transactions.md).
 
-The guard closes a useless session and drains its pool. It finds one in three ways:
+The guard closes a useless session, and *drains* its pool: it has the other sessions replaced. It finds one in three
+ways:
 
  1. A call of the driver raises an error that shows it.
- 2. A call does not return, and is cut. Own statements have a time limit. A task's statement may be slow on purpose, so
-    it is cut only if the server's machine stops acknowledging packets.
+ 2. A call does not return, and is cut by a watchdog thread. Own statements have a time limit. A task's statement may be
+    slow on purpose, so it is cut only if the server's machine stops acknowledging packets.
  3. A *check* fails. That is a query, before a task's first one, which asks whether the session is read-only.
+
+The guard also marks such errors with a `Failure`, by which `outages.py` tells an outage from a task's own error.
 """
 
 import math
@@ -29,7 +32,7 @@ RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statement
 # The limit doubles after each cut in a row, so that a slow statement can finish, and few pile up behind a lock.
 DOUBLINGS_MAX = 4
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
-# A wait beyond the default lease or drain timeout could leave a task's outcome unknown.
+# How long a task waits for a connection. Outlasting the lease or a drain could leave its outcome unknown.
 TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
@@ -69,7 +72,7 @@ def guard_new_connections(connections: Any) -> None:
 
 
 def guard_of(connection: Any) -> Guard | None:
-    """Return the connection's guard, which the first call installs. SQLite and the server's own backends need none."""
+    """The first call installs the guard. SQLite and the server's own backends need none."""
     if connection.vendor not in drivers.VENDORS:
         return None
     if hasattr(connection, "is_lost"):  # Only the backends of Orbit's server have this.
@@ -107,7 +110,7 @@ def project_statements() -> Iterator[None]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Keep Orbit's statements from using up a task's check, because the session can die before the task uses it."""
+    """Keep the check due for the task's first query, because the session can die after the block's statements."""
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
         yield
@@ -163,7 +166,8 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # The session is checked before the next statement, and again before the first query of the task's code.
+        # The session is checked before the next statement, and again, unless it `has_served_task`, before the task's
+        # first query.
         self._is_check_due = False
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
@@ -298,7 +302,7 @@ class Guard:
             time.sleep(RECONNECT_SECONDS)
 
     def _mark_failed_connect(self, error: Exception, waits_until: float) -> None:
-        """Mark the error of a failed connect with a `Failure`. One after waiting counts as proof of an outage.
+        """Mark the error with a `Failure`. A connect that fails after waiting proves an outage.
 
         A pool's wait does not count if any of its sessions is in use, because it may just be exhausted.
         """
@@ -356,7 +360,7 @@ class Guard:
     # -- Old sessions
 
     def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
-        """Replace `ensure_connection`, which precedes each cursor, transaction and direct use of the session."""
+        """This replaces `ensure_connection`, which precedes each use of the session."""
         if not _is_own.get():
             self.is_used_by_project = True
         if earlier_wrapper is not None:
@@ -365,7 +369,7 @@ class Guard:
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        """Check the session if that is due, and close it if it is useless. Django calls this before each cursor."""
+        """Django calls this before each cursor."""
         session = self._connection.connection
         is_due = self._is_check_due
         self._is_check_due = False
@@ -394,7 +398,7 @@ class Guard:
         return not (is_read_only and must_write)
 
     def _mark_useless(self, session: Any) -> None:
-        """Note that the session must be closed, and drain its pool, whose other sessions may have failed too."""
+        """This also drains the pool, whose other sessions may have failed too."""
         _failed_at[self._connection.alias] = time.monotonic()
         if session is not self._useless_session:
             self._useless_session = session

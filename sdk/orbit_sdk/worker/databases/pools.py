@@ -26,7 +26,7 @@ def note_user(connection: Any) -> None:
 
 
 def is_in_use(pool: Any) -> bool:
-    """Whether any thread uses one of the pool's sessions. Its own statistics also count unopened ones."""
+    """Whether any thread uses one of the pool's sessions. Its statistics also count unopened ones."""
     # `keyrefs` returns a list, so other threads can add connections during the loop.
     for reference in _users.keyrefs():
         user = reference()

@@ -20,7 +20,7 @@ AGE_SECONDS_MAX = 30.0
 
 
 class SharedConnection:
-    """A connection to the database that `alias()` names. Each job calls `close` when it ends."""
+    """Each job calls `close` when it ends."""
 
     def __init__(self, alias: Callable[[], str]) -> None:
         self._alias = alias
@@ -54,7 +54,7 @@ class SharedConnection:
             self._take(own)
 
     def close(self) -> None:
-        """Close the connection. If another job is using the connection, that job closes it later."""
+        """If another job is using the connection, that job closes it later."""
         if self._lock.acquire(blocking=False):
             try:
                 self._discard()
@@ -75,7 +75,7 @@ class SharedConnection:
         self._connections[own.alias] = self._shared
 
     def _give_back(self) -> Any:
-        """Restore and return this thread's own connection. Return None if it has not borrowed the shared one."""
+        """Restore and return this thread's own connection, if it has borrowed the shared one."""
         if self._borrower != threading.get_ident():
             return None
         own = self._displaced

@@ -70,7 +70,7 @@ _PRINTED = {
 }
 # These events occur for each task. They are logged at DEBUG, to keep logs short, but printed at these levels.
 _LEVELS_WHEN_PRINTED = {"task_ended": INFO, "task_failed": WARNING}
-# The events that are added here are never printed.
+# The added events are only logged.
 EVENTS = _PRINTED | {
     "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
     "node_changed": (INFO, "trying the node at {url}"),

@@ -100,10 +100,7 @@ class _JsonFormatter(logging.Formatter):
 
 
 class _JsonLines:
-    """A text stream that wraps other text in JSON.
-
-    Lines that are written at once, like a traceback, stay in one JSON object.
-    """
+    """A text stream that wraps other text in JSON. A traceback, written at once, stays in one object."""
 
     def __init__(self, target: TextIO) -> None:
         self.target = target
@@ -127,7 +124,7 @@ class _JsonLines:
         self.target.flush()
 
     def finish(self) -> None:
-        with suppress(OSError, ValueError):  # The stream may be closed.
+        with suppress(OSError, ValueError):
             for thread in list(self._unfinished):
                 self._write_line(self._unfinished.pop(thread, ""))
 

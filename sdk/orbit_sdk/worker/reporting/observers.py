@@ -1,4 +1,4 @@
-"""Keeps the errors of observers (log handlers, tracing, standard output) away from tasks and from the worker."""
+"""Keeps the errors of observers away from tasks and from the worker."""
 
 import sys
 import traceback

@@ -59,7 +59,7 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
 def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseException]:
     """Return a plain class with the name of a real one, whose constructor or message may need other data."""
     base = ExceptionGroup if is_group else Exception
-    # The mark keeps a recorded exception from being rebuilt in this class instead of the real one.
+    # The mark keeps a workflow from rebuilding a step's recorded exception in this class instead of the real one.
     attributes = {"__module__": module, "__qualname__": name, "_orbit_stand_in": True}
     return type(name.rpartition(".")[2], (base,), attributes)
 

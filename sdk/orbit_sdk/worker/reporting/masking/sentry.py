@@ -52,10 +52,7 @@ def _wrap(*names: str) -> None:
 
 @dataclass(frozen=True)
 class _Hook:
-    """Masks an item before Sentry sends it.
-
-    The program's `own` hook runs before the masking, because it may add sensitive data from the exception.
-    """
+    """Masks an item after the program's `own` hook has run, which may add sensitive data from the exception."""
 
     own: Callable[[Item, Item], Item | None] | None
     options: Mapping[str, Any] = field(repr=False, compare=False)

@@ -23,10 +23,7 @@ _ATTACHED = "_orbit_mask"
 
 
 class Mask:
-    """Replaces the values of one task's arguments with `***` in any text with which it is called.
-
-    Without `in_logging`, a mask applies only where the SDK calls it, and not to log records or Sentry.
-    """
+    """Without `in_logging`, a mask applies only where the SDK calls it, and not to log records or Sentry."""
 
     def __init__(self, payload: object, *, in_logging: bool = True) -> None:
         self.in_logging = in_logging
@@ -37,7 +34,7 @@ class Mask:
         vars(self).pop("_forms", None)
 
     def __call__(self, text: str) -> str:
-        """Return the masked text. A short value is masked only as a whole word: 123 is not masked in 41235."""
+        """A short value is masked only as a whole word: 123 is not masked in 41235."""
         for form in self._forms:
             if len(form) >= _DISTINCT_LENGTH:
                 text = text.replace(form, MASK)

@@ -14,8 +14,6 @@ from orbit_sdk.worker.stopping.draining import Shutdown
 
 
 class BlockageMonitor:
-    """It is used only in the connection's loop."""
-
     def __init__(
         self,
         protocol: WorkerProtocol,
@@ -81,6 +79,6 @@ class BlockageMonitor:
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")
         hopeless = stuck_handlers.find_hopeless(now)
-        # The worker can still run other tasks, so it need not sacrifice a long one to this restart.
+        # The worker can still run other tasks, so a long task is not interrupted for this restart.
         if hopeless is not None and not self._shutdown.would_interrupt_long_task(now):
             self._shutdown.replace_process(f"{hopeless.task['handler']} still runs long after its time limit")

@@ -19,8 +19,6 @@ OBSERVER_POLL_SECONDS = 0.2
 
 
 class Shutdown:
-    """It belongs to the event loop in which it is created."""
-
     def __init__(
         self,
         stopping: Stopping,
@@ -88,7 +86,10 @@ class Shutdown:
         self._loop.call_later(seconds, self._end_drain)
 
     def _end_drain(self) -> None:
-        """Kill the busy children, and exit once they are reported. Threads are reported only after the exit."""
+        """Kill the busy child processes, and exit once their attempts are reported.
+
+        Attempts in threads cannot be stopped, so they are left to the reporter.
+        """
         in_children = [attempt for attempt in self._protocol.slots if self._attempts.run_in(attempt) is RunIn.PROCESS]
         self._interrupted.update(in_children)
         for pool in self._pools:

@@ -28,7 +28,7 @@ def main() -> None:
     has_exited, _, _ = select.select([sys.stdin], [], [], instructions["lease_seconds"])
     if not has_exited:  # The worker has stopped but its process has not ended, and by now the leases have expired.
         return
-    # The reaper does this too, but it may be slower, and the subprocesses must be gone before a retry begins.
+    # Another helper (`reaper.py`) also kills the tasks' subprocesses, but they must be gone before a retry begins.
     if instructions["orphans"] is not None:
         kill_orphans(*instructions["orphans"])
     failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))
@@ -67,7 +67,6 @@ async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
 
 
 def _is_answer(message: Mapping[str, object]) -> bool:
-    """Whether the message is a reply, in which `re` names the message that it answers."""
     return "re" in message or message["type"] in ("welcome", "error")
 
 

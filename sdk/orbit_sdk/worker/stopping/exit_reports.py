@@ -49,7 +49,7 @@ class ProcessExit:
 
     @property
     def awaits_reports(self) -> bool:
-        """Whether the process will become the waiter. If so, the waiter stops the server in the command's place."""
+        """Whether the process will become the waiter, which then stops the server."""
         return self._is_command and bool(self._running_reporters()) and _WAITER.exists()
 
     def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
@@ -69,7 +69,9 @@ class ProcessExit:
 
     @contextmanager
     def as_command(self, status_of_return: Callable[[], int] = lambda: 0) -> Iterator[None]:
-        """Make the exit after the block wait for the reports. `status_of_return` applies if nothing is raised."""
+        """Make the exit after the block wait for the reports. `status_of_return` gives the exit status if nothing is
+        raised.
+        """
         self._is_command = True
         status = 1
         try:

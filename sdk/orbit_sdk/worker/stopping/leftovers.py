@@ -49,5 +49,5 @@ def limit_exit_time(status: int = 1, *, after: float = 0.0) -> None:
 
 
 def flush_stdout() -> None:
-    with suppress(OSError, ValueError):  # It may be closed.
+    with suppress(OSError, ValueError):
         sys.stdout.flush()

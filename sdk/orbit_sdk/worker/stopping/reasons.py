@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.running.system.memory import proportional_kib, resident_kib
 
-MEASURE_SECONDS = 1.0  # between two counts of shared pages, which take milliseconds for each process
+MEASURE_SECONDS = 1.0  # between two exact measurements of memory
 # How long a process may drain with free slots before its replacement starts alongside it.
 HANDOVER_SECONDS = 2.0
 
@@ -70,7 +70,7 @@ class Stopping:
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
-        """Return whether to ask for a replacement now. A process that is being recycled first gets HANDOVER_SECONDS."""
+        """Return whether to ask the supervisor for a replacement now."""
         # While every slot is busy, a replacement would only exceed the concurrency.
         is_handover_due = now >= self._handover_at and has_free_slots
         is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons

@@ -35,7 +35,7 @@ _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
 
 @dataclass
 class Burst:
-    """Decides when a command with `--burst` is done. The functions that the command supplies may raise OrbitError."""
+    """The functions that the command supplies may raise OrbitError."""
 
     client: OrbitClient
     worker: Worker
@@ -83,7 +83,7 @@ class Burst:
         return not is_sending and not has_work
 
     def _has_work(self) -> bool:
-        """Work other than tasks may never get done, so the wait for it is limited."""
+        """Due work other than tasks may never get done, so the wait for it is limited."""
         due = self._ask()
         if due in ("TASKS", "NOTHING"):
             self._worked_at = time.monotonic()

@@ -45,7 +45,7 @@ class SupervisedProcess:
         return cls(_inherited_socket(SOCKET_VARIABLE), _inherited_socket(PULSE_VARIABLE), options)
 
     def watch_supervisor(self) -> None:
-        """Call it before any long wait."""
+        """Make the process stop when its link closes. Call it before any long wait."""
         threading.Thread(target=self._watch_supervisor, name="orbit-supervisor", daemon=True).start()
 
     def run(self, worker: Worker, *, json: bool) -> int:
@@ -113,7 +113,7 @@ def _inherited_socket(variable: str) -> socket.socket:
 
 
 def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] = lambda: False) -> int:
-    """Like `worker.run`, but leftovers cannot delay the exit. `is_done` says whether `--burst` has done its work."""
+    """Like `worker.run`, but threads that tasks left behind cannot delay the exit. `is_done` is for `--burst`."""
     unfinished: int | None = None
     with stop_signals(worker.stop) as signals:
         try:

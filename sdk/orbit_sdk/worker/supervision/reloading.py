@@ -89,6 +89,6 @@ def fingerprint(folder: Path) -> int:
             if not name.endswith(".py"):
                 continue
             path = os.path.join(directory, name)
-            with suppress(FileNotFoundError):  # removed meanwhile
+            with suppress(FileNotFoundError):
                 stamps.append((path, os.stat(path).st_mtime_ns))
     return hash(tuple(sorted(stamps)))

@@ -1,9 +1,8 @@
 """Keeps a number of worker processes running. Each one is the same command line, started again.
 
 The supervisor stops after a configuration error or a refusal, because a replacement would fail too. A child that is
-silent or asks to be replaced may still run tasks, so it drains while its replacement starts.
-
-If the supervisor is killed, its link to each child closes too.
+silent or asks to be replaced may still run tasks, so it drains while its replacement starts. It is *overdue*, and is
+killed, if it hangs at startup, or stays silent after all its tasks have timed out.
 """
 
 import enum
@@ -35,7 +34,7 @@ CONFIG_ERROR_STATUS = 2
 
 SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
 PULSE_VARIABLE = "_ORBIT_SUPERVISOR_PULSE"
-BEAT_FORMAT = struct.Struct("?Idd")  # is_connected, running, lease_seconds, timeout_seconds
+BEAT_FORMAT = struct.Struct("?Idd")
 SILENT_SECONDS_MIN = 10.0
 STARTUP_SECONDS = 600.0
 
@@ -170,7 +169,7 @@ class Supervisor:
                 self._kill_silent(predecessor)
 
     def _may_replace(self, position: _Position) -> bool:
-        """Limit a position's predecessors to `concurrency` tasks, so that long tasks cannot keep ever more alive."""
+        """Limit the tasks of draining predecessors to `concurrency`, so that long tasks cannot pile up processes."""
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
     def _kill_silent(self, child: Child) -> None:

@@ -9,25 +9,26 @@ Each entry imports only those below it.
     receiving.py   pauses the intake, starts handlers, and collects their outcomes
     connecting.py  opens the WebSocket, and keeps it open
     running/       runs handlers in threads, coroutines and child processes
-    session/       the protocol, as a state machine without I/O: asks for tasks, and sends their results
+    session/       the protocol, as a state machine without I/O
     handling/      registers handlers, and defines their `ctx`
     workflows/     steps, waits, child tasks and reconciling
     databases/     keeps the connections of a Django project usable
-    outcomes.py    turns a result or an exception into a report for Orbit
+    outcomes.py    turns a result or an exception into a report
     reporting/     log events, JSON output and liveness; masks sensitive arguments
 
 These packages share some terms:
 
-- A *handler* is the function that runs a task, and a *slot* is the room for one running handler.
-- A *node* is a server. The worker *announces* its queues and handlers in `hello`, the first message of a connection,
-  and the server accepts them with `welcome`.
+- A *handler* is the function that runs a task. A *replay* is a new task that repeats an ended one, its *original*.
+- The worker *announces* its queues and handlers in `hello`, the first message of a connection, and the server accepts
+  them with `welcome`.
 - A *report* is an attempt's outcome, as the worker sends it in a `finish` message.
 - A worker that *drains* takes no more tasks, and finishes its attempts. A task with steps then *hands back*: it ends
   its attempt before its next step, for another worker to continue.
-- An attempt *lingers* if its outcome was reported while its observers or its cleanup still block.
+- *Observers* are the log handlers, tracing and Django signal receivers that run after a handler. An attempt *lingers*
+  if its outcome was reported while they or its cleanup still block.
 - A handler is *stuck* if it keeps running well after its attempt has lost its lease or timed out.
 
-Times come from `elapsed()`, the monotonic clock by which leases are timed.
+Times come from `elapsed()`, a monotonic clock.
 """
 
 lazy from orbit_sdk.worker.handling.context import Context, OfferedTask

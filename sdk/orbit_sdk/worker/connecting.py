@@ -37,7 +37,7 @@ RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
 # The server sends `drained` only once an abandoned attempt's lease has expired, so the wait is limited.
 DRAINED_SECONDS = 1.0
 HANDSHAKE_POLL_SECONDS = 0.2
-_NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, going away, and a restart.
+_NORMAL_CLOSES = (1000, 1001, 1012)  # Normal closure, going away, and restart.
 
 OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
 CLOSE_SECONDS = 2.0
@@ -53,8 +53,6 @@ SUBPROTOCOL = Subprotocol("orbit.worker.v1")
 
 
 class Link:
-    """Connects and reconnects during one run of a worker. It belongs to the event loop that creates it."""
-
     def __init__(
         self,
         protocol: WorkerProtocol,
@@ -231,8 +229,6 @@ class ConnectionFailure(Exception):
 
 
 class Connector:
-    """Opens connections, and calls `on_credentials` when it changes to another server or token."""
-
     def __init__(
         self,
         protocol: WorkerProtocol,
@@ -289,7 +285,7 @@ class Connector:
         self._old_urls.clear()
 
     def on_failure(self, failure: ConnectionFailure) -> None:
-        """Handle a failed connection. Raises WorkerRefused if reconnecting cannot help."""
+        """Raises WorkerRefused if reconnecting cannot help."""
         if self._protocol.connection.is_server_too_old:
             self._log_old_server()  # The worker keeps trying, so that it starts after the server's upgrade.
             return
@@ -380,7 +376,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
-    """Return Orbit's reason for the refusal, or None if the response is not Orbit's, but for example a proxy's."""
+    """Return Orbit's reason for the refusal, or None if the response is not Orbit's."""
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None

@@ -24,7 +24,7 @@ _RETRY_REQUESTED = "the handler requested a retry"
 _RESULT_LEVEL = 4
 _DETAILS_LEVEL = 5
 _TRACEBACK_BYTES_MAX = 16 * 1024
-_PACKAGE = __file__.rpartition("outcomes")[0]  # the directory of the worker's own source files
+_PACKAGE = __file__.rpartition("outcomes")[0]  # Tracebacks leave out leading frames from here.
 
 
 class HandlerExit(PicklableException, Exception):
@@ -127,7 +127,7 @@ class Snooze(PicklableException, Suspended):
 
 
 def prevailing_snooze(raised: Sequence[BaseException]) -> Snooze | None:
-    """Choose among the exceptions of concurrent coroutines: the snooze with the widest hold, then the longest."""
+    """Choose among the snoozes of concurrent coroutines: the widest hold, then the longest delay."""
 
     def rank(snooze: Snooze) -> tuple[bool, bool, int]:
         return snooze.hold == "queue", snooze.hold is not None, snooze.after_ms
@@ -219,7 +219,7 @@ def report_of_result(result: Any) -> Report:
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """Return the report of a handler that raised. This never raises, however broken the exception is."""
+    """This never raises, however broken the exception is."""
     try:
         return _report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=with_traceback)
     except BaseException as fault:  # such as a subclass of Fail that did not call `super().__init__`

@@ -1,6 +1,8 @@
-"""Controls which tasks a worker asks for, starts their handlers, and collects their outcomes.
+"""Controls which tasks a worker asks for (`Intake`), starts their handlers, and collects their outcomes.
 
-Everything here runs in the connection's event loop, except the methods that are marked for other threads.
+Everything here runs in the event loop that talks to Orbit. Handlers reach it from their threads through the `Inbox`.
+Async handlers have another loop. While that is blocked, the worker stops announcing them, so that it gets no such
+tasks.
 
 Python cannot kill a thread. So if an attempt lingers or its handler is stuck, its slot is reused, and a new thread
 replaces the blocked one.
@@ -64,8 +66,8 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        # The server delays the next run of a Celery task that is not repeatable until its attempt ends, so the handler
-        # may continue without its lease.
+        # Only Celery's handlers set `outlives_lease`. `Attempt` explains these flags. An exclusive task cannot continue
+        # without its lease, because another task with its key may start.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
@@ -74,7 +76,7 @@ class ActiveAttempts:
     def cancel(self, attempt: Attempt, reason: str) -> None:
         context = self._contexts.get(attempt.attempt_id)
         if context is not None:
-            # Orbit repeats a cancel with each renewal and step. That must not interrupt a coroutine that is undoing.
+            # Orbit repeats a cancel with each renewal and step, which must not interrupt a coroutine's cleanup.
             is_repeat = reason == context.cancel_reason == "REQUESTED"
             context._cancel(reason)
             if not is_repeat:
@@ -151,10 +153,7 @@ class Intake:
             self._link.wake_writer()
 
     def update_pause(self) -> None:
-        """Pause while the program asks for it or too many attempts linger, and otherwise resume.
-
-        Each lingering attempt keeps a thread and perhaps a database connection, so their number needs a limit.
-        """
+        """Pause if the program asks, or too many attempts linger: each keeps a thread and perhaps a connection."""
         paused = self._is_pause_requested or len(self._lingering) > self._profile.concurrency
         if paused != self._protocol.paused:
             self._protocol.pause(paused)
@@ -221,11 +220,10 @@ class ContextFactory:
     # -- In the handlers' threads
 
     def _now(self) -> datetime:
-        """Return the current time by the server's clock."""
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
     def _should_hand_back(self, context: Context) -> bool:
-        # Orbit ends a canceled task that reports WAITING, as a hand-back does, although it may have work to undo.
+        # A hand-back would end a canceled task for good, although it may still have work to undo.
         if context.cancel_reason is not None:
             return False
         return self._stopping.should_hand_back(elapsed(), has_resource_key=context.task.resource_key is not None)
@@ -247,7 +245,7 @@ class Inbox:
     # -- In any thread
 
     def end(self, attempt: Attempt, report: Report | None) -> None:
-        """Queue a handler's outcome. Without a `report`, the attempt's lease is left to expire."""
+        """Without a `report`, the attempt's lease is left to expire."""
         self._ended.append((attempt, report))
         self.wake()
 

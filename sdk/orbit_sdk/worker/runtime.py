@@ -58,8 +58,6 @@ class RuntimeSettings:
 
 
 class Runtime:
-    """One run of a worker. It belongs to the event loop in which it is created."""
-
     def __init__(
         self,
         profile: Profile,

@@ -1,4 +1,4 @@
-"""Defines `Worker`, which registers handlers and runs tasks. The implementation is in `runtime.py`."""
+"""Defines `Worker`. The implementation is in `runtime.py`."""
 
 import asyncio
 import os
@@ -219,7 +219,7 @@ class Worker:
         return await self._work(EventLog(quiet, json), signals=False)
 
     async def _work(self, log: EventLog, *, signals: bool, ready: Callable[[], None] = lambda: None) -> int:
-        """Run one `Runtime` with the background jobs. `ready` is called once `stop` has a runtime to act on."""
+        """`ready` is called once `stop` has a runtime to act on."""
         if is_spawned_child():
             return 0
         if self._runtime is not None:
@@ -391,7 +391,7 @@ def _default_name() -> str:
 
 
 def _knowing_queues(credentials: Credentials, queues: Sequence[str]) -> Credentials:
-    """Return credentials that know these queues. Names that they lack are looked up in Orbit. Raises ConfigError."""
+    """Return credentials that have these queues' IDs, asking Orbit if necessary."""
     if isinstance(queues, str) or not 1 <= len(queues) <= HELLO_QUEUES_MAX:
         raise ConfigError(f"queues must be a list of 1 to {HELLO_QUEUES_MAX} names or ids")
     try:
@@ -449,11 +449,7 @@ class ExtensibleWorker(Worker):
         return self.adopts_queues or queue_id in self.queue_ids
 
     def announce(self, queue_id: str) -> None:
-        """Serve `queue_id` too, with all of `handlers`. Raises ConfigError if the worker has too many queues.
-
-        Only `hello` carries queues and handlers, so the worker reconnects. It resumes its session, and running attempts
-        keep their leases.
-        """
+        """Serve `queue_id` too. The worker reconnects to send a new `hello`, and running attempts keep their leases."""
         if not self.may_serve(queue_id):
             raise ConfigError("it serves only the queues named with --queue")
         if queue_id not in self.queue_ids:

@@ -1,6 +1,7 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-Only wrapped values (see `orbit_sdk.encoding`) are converted back. `name` is a parameter's name, or "return".
+A value that had to be converted is *wrapped* in a marker, and only those are converted back. `name` is a parameter's
+name or "return", and `place` is the value's path in errors.
 """
 
 import typing
@@ -22,7 +23,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class CallTypes:
-    """Converts one task's arguments and results. With `decimals_are_json`, a Decimal needs no annotation."""
+    """With `decimals_are_json`, a Decimal needs no annotation."""
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
         self._function = function
@@ -42,7 +43,7 @@ class CallTypes:
         return payload_of(*self.each(store, args, kwargs))
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()) -> Arguments:
-        """Restore the arguments that are wrapped, or that a payload's `typed` lists."""
+        """`typed` lists further positions and keywords that count as wrapped."""
         try:
             return self.each(self._restored, *wrapped_arguments(args, kwargs, typed))
         except TypeMismatch as error:
@@ -78,7 +79,7 @@ class CallTypes:
             return False
 
     def result(self, value: Any) -> Any:
-        """Restore the types of a stored result. It stays JSON if the annotation no longer fits it."""
+        """A result stays JSON if the annotation no longer fits it."""
         if is_wrapped(value):
             return self._readable(value, "return", "result")
         return self.with_choices(value, "return")
@@ -121,10 +122,7 @@ class CallTypes:
 
 
 def _positional_names(function: Callable[..., Any], declared: Iterable[Parameter], *, takes_context: bool) -> list[str]:
-    """Return the names of the parameters that receive a caller's positional arguments, in order.
-
-    If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`.
-    """
+    """If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`."""
     positional_kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
     names = [parameter.name for parameter in declared if parameter.kind in positional_kinds]
     if takes_context:

@@ -28,7 +28,7 @@ _ITEM_BYTES = 4096  # more than an item needs besides its payload
 
 
 class Scope:
-    """Adapts the keys, tags and schedule names of a call to its tenant. This base class is for no tenants."""
+    """Adapts a call's keys, tags and schedule names to a tenant of the program. This base class is for no tenants."""
 
     tenant: str | None = None
 
@@ -53,7 +53,7 @@ NO_TENANTS = Scope()
 
 
 class Tenants:
-    """What App tasks need to know of a program's tenants. This base class is for no tenants."""
+    """Finds and activates the current tenant for App tasks. This base class is for no tenants."""
 
     def current_scope(self) -> Scope:
         return NO_TENANTS
@@ -69,7 +69,7 @@ class Tenants:
 
 
 class Outgoing(NamedTuple):
-    key: str  # the idempotency key
+    key: str
     is_new: bool  # The key is random, so no earlier call has it.
     template: SubmitTask  # shared by calls with the same options, so it has no payload
     payload: Any
@@ -80,7 +80,7 @@ class Outgoing(NamedTuple):
 
 
 class CallBuilder:
-    """Builds calls of one task. `base` has its name, queue, priority and start time."""
+    """`base` has the task's name, queue, priority and start time."""
 
     def __init__(self, base: SubmitTask, options: TaskOptions, parameters: Parameters, scope: Scope) -> None:
         self._base = base
@@ -109,7 +109,7 @@ class CallBuilder:
 
 
 def submit_call(client: OrbitClient, call: Outgoing, definition: Definition, *, seconds: float) -> Accepted:
-    """Submit a call, and retry for up to `seconds` while the outcome is unknown. A repeat gets the earlier task."""
+    """Retry for up to `seconds` while the outcome is unknown. A repeat gets the earlier task."""
     look_up_queue(client, call.template.queue, seconds=seconds)  # This caches the queue's ID.
     return _submit(client, BatchItem(call.key, call.submission), definition, seconds)
 

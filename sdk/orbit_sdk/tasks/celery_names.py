@@ -26,7 +26,6 @@ DJANGO_TASK_METHODS = {
 
 
 def advice_on_option(name: object, known: Sequence[str]) -> str:
-    """Return a sentence to append to the error, or an empty string."""
     if name == "rate_limit":
         return ". Instead of rate_limit, set start_rate on the queue"
     if name == "max_retries" and "retry" in known:

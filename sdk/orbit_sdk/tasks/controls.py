@@ -122,7 +122,7 @@ class Controls:
 
 
 class DirectControl:
-    """Acts on a task that Orbit has accepted. `call` is the reference of one of the calls that share the task."""
+    """Acts on a task through the API. If several calls share the task, `call` is the reference of this one."""
 
     def __init__(self, client: OrbitClient, task_id: str, call: str | None = None) -> None:
         self._client = client

@@ -23,7 +23,6 @@ _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 
 
 def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) -> object:
-    """Return `call()`, or wait if an outage precedes the call or makes it fail."""
     _wait_before_start(ctx)
     try:
         return call()
@@ -59,13 +58,13 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
         state = AttemptState(ctx)
         if state.has_steps:
-            # Cancel the interrupted step's record of the exception, which a later attempt would only replay.
+            # The step has not really failed, so later attempts must run it again, and not get its recorded exception.
             drive(state.steps.fail(error), perform)
         raise postponed(ctx, _REASON) from error
 
 
 def _is_in_worker() -> bool:
-    # Only an in-memory Orbit borrows the test's connections. It may skip each wait, which would make a busy loop.
+    # Otherwise a test's in-memory Orbit runs the task. It may skip each wait, which would make a busy loop.
     return borrowed_blocks(MAIN_ALIAS) is None
 
 

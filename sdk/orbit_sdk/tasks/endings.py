@@ -1,6 +1,7 @@
-"""Reads the endings that Orbit keeps until a worker confirms them.
+"""Reads the endings that Orbit keeps until a worker confirms them, and enqueues their follow-up tasks.
 
-Several workers can get the same ending, so whatever follows it must be safe to repeat.
+Several workers can get the same ending, so whatever follows it must be safe to repeat. A follow-up task inherits its
+cause's restore token, because it too may have run before the restore.
 """
 
 import logging
@@ -37,10 +38,10 @@ from orbit_sdk.worker.reporting.masking.scopes import masking
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 _log = logging.getLogger("orbit_sdk.settled")
-# The lease of a project's job must last longer than this.
+# The pause between polls. The lease by which one instance does the polling must last longer.
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
-# These errors pass by themselves or affect all items alike, so they are raised and postpone nothing.
+# These errors are temporary or affect every ending, so `Postponed` lets them through.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
 _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
@@ -95,10 +96,11 @@ class Watcher:
         self._left: set[Ending] = set()  # for other workers
 
     def run_once(self) -> int:
-        """Follow up one page of endings. Return its length, or 0 if nothing was new."""
+        """Return the page's length, or 0 if nothing was new."""
         self._postponed.retry_due()
         page = self._unconfirmed()
-        while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):  # It would hide the newer endings.
+        # A full page of skipped endings would hide newer ones.
+        while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):
             page = self._unconfirmed(after=page[-1].ending_id)
         new = [ending for ending in page if self._is_new(ending)]
         handled = [ending for ending in new if self._postponed.attempt(self._name(ending), partial(self._try, ending))]
@@ -169,7 +171,7 @@ def _cause_of(option: str, ending: Ending, task: Task) -> Cause:
 def enqueueing(
     cause: Cause, name: str, *, is_sensitive: bool, may_pass: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
-    """Log the errors that no retry can fix, and raise the others, which include those in `may_pass`."""
+    """Log the errors that no retry can fix, and raise the others. `may_pass` lists further temporary errors."""
     with masking([cause.payload, cause.result], when=cause.sensitive or is_sensitive), inheriting(cause.restore_token):
         try:
             yield
@@ -187,7 +189,7 @@ class _Item(NamedTuple):
     enqueue: Callable[[], None]
     delay: float
     due_at: float
-    error_class: type[Exception]  # of the latest attempt
+    error_class: type[Exception]
 
 
 class Postponed:

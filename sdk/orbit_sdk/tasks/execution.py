@@ -76,11 +76,10 @@ def attempt(
 
 
 def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
-    """Whether the exception passes through the middleware.
+    """Of the waits, middleware sees only the snooze of a task without steps.
 
-    Of the waits, middleware sees only the snooze of a task without steps. A snooze says that the attempt has had no
-    effect, so a middleware's transaction must roll back. But a task with steps must keep the writes of its recorded
-    steps, which will not run again.
+    A snooze says that the attempt has had no effect, so a middleware's transaction must roll back. But a task with
+    steps must keep the writes of its recorded steps, which will not run again.
     """
     if not is_suspension(error):
         return True
@@ -101,7 +100,7 @@ class _Unsuppressed:
 
 
 def require_explicit_retry(ctx: Context, error: BaseException) -> None:
-    """In the mode ON_REQUEST, retry only if `error` is `Retry`, and not because `retry_on` lists it."""
+    """In the retry mode ON_REQUEST, let only `Retry` cause a retry, and ignore `retry_on`."""
     ctx._retry_requested &= _requests_retry(error, retry_on=())
 
 
@@ -182,10 +181,7 @@ def _validation_error(factory: Any) -> str | None:
 
 
 def _takes_context(factory: Any) -> bool:
-    """Whether a middleware is called with the task's context, which goes to a required first parameter.
-
-    Optional parameters are left alone, so that a library's context manager can be listed as it is.
-    """
+    """Only a required first parameter gets the context, so that a library's context manager works as it is."""
     first = next(iter(signature_of(factory).parameters.values()), None)
     # The kinds up to VAR_POSITIONAL (`*args`) are those that accept a positional argument.
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
@@ -202,7 +198,7 @@ def register(
     reconcile: HandlerFunction | None = None,
     middleware: EnterMiddleware | None = None,
 ) -> None:
-    """Add a task's handler under its name and aliases. A child process calls `load`, which must be picklable."""
+    """A child process gets the function by calling `load`, which must be picklable."""
     is_process, has_steps = bool(options.process), bool(options.steps)
     # `handlers.add` rejects a coroutine function with `process=True`, and would not recognize a wrapped one.
     if is_process and not inspect.iscoroutinefunction(function):
@@ -271,10 +267,7 @@ def _awaited(answer: object, ctx: Context) -> object:
 
 @dataclass(frozen=True)
 class _ProcessHandler:
-    """The handler of a task with `process=True`, which the worker pickles to send it to a child process.
-
-    A decorated function cannot be pickled by name, so a child process gets only `load`, and calls that.
-    """
+    """With `process=True`, a child process gets only `load`, because a decorated function cannot be pickled."""
 
     function: HandlerFunction
     load: Callable[[], HandlerFunction]

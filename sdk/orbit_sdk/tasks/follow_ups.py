@@ -1,4 +1,8 @@
-"""Builds the arguments of follow-up tasks, and checks their signatures, which here never include the context."""
+"""Builds the arguments of follow-up tasks, and checks their signatures, which here never include the context.
+
+Besides its cause's arguments, an `on_failure` task gets those of `_FAILURE_DETAILS` that it has parameters for. An
+`on_settled` task gets `outcome`, and `result` if it has that parameter.
+"""
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -13,7 +17,7 @@ _FAILURE_DETAILS = ("state", "error", "result_id")
 class Cause(NamedTuple):
     """A task that has ended in Orbit, or an outbox entry that has failed."""
 
-    option: str  # `on_failure` or `on_settled`
+    option: str
     key: str  # the follow-up task's idempotency key, which no release may change
     id: str  # of the task, or the reference of the entry
     handler: str
@@ -57,10 +61,7 @@ def signature_warning(
 
 
 def _failure_details(original: inspect.Signature, follow_up: inspect.Signature) -> list[str]:
-    """Return the names of the details that `follow_up` takes.
-
-    A parameter that both functions have keeps its argument.
-    """
+    """A parameter that both functions have gets the task's argument, and not the failure's detail."""
     return [name for name in _FAILURE_DETAILS if name in follow_up.parameters and name not in original.parameters]
 
 
@@ -97,7 +98,7 @@ def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> boo
     """Whether `other` accepts a call with only the required arguments of `original`, and a call with all of them."""
     parameters = list(original.parameters.values())
     if _has_variadic(parameters):
-        return True  # The arguments are unknown.
+        return True
     accepted_counts = set()
     for positional, keywords in _possible_calls(parameters):
         if _binds(other.bind, positional, keywords):

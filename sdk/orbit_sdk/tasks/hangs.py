@@ -51,7 +51,7 @@ class _Watchdog:
                     self._is_running = True
 
     def reset(self) -> None:
-        """Start afresh in a forked process, which has neither the thread nor the attempts."""
+        """A forked process has neither the thread nor the attempts."""
         self.attempts, self._lock, self._is_running = {}, threading.Lock(), False
 
     def _run(self) -> None:

@@ -1,7 +1,7 @@
 """Derives a task's keys from the arguments of a call.
 
-The format of the key of `unique=True` must never change: during a deploy, two versions of the SDK must give one call
-the same key.
+With `unique=True`, the key is a digest of all arguments, so that equal calls share one task. Its format must never
+change: during a deploy, two versions of the SDK must give one call the same key.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ Arguments = tuple[Sequence[object], Mapping[str, object]]
 
 
 class KeyedCall(NamedTuple):
-    """A call of a task. `ignored` names the keyword arguments that are no part of the call's keys."""
+    """`ignored` names the keyword arguments that are no part of the call's keys."""
 
     parameters: Parameters
     args: Sequence[object]
@@ -59,7 +59,7 @@ class KeyedCall(NamedTuple):
         return None
 
     def _apply(self, function: Callable[..., object]) -> object:
-        """Call a key function. Most calls fit as they are, so its signature is read only after a failure."""
+        """Most calls fit a key function as they are, so its signature is read only after a failure."""
         args, kwargs = self._as_passed
         try:
             return function(*args, **kwargs)
@@ -105,7 +105,7 @@ def _require_json(payload: dict[str, object]) -> None:
 def _as_json(value: object) -> object:
     """Return the very same object if it needs no conversion."""
     form = stored(value, "payload")
-    # The mark of a wrapped value is no part of the key.
+    # The marker around a converted value is no part of the key.
     return value if form is value else unwrapped(form)
 
 

@@ -60,7 +60,7 @@ class Schedulable:
         await self._in_thread(partial(self.delete_schedule, name))
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Set the schedule `name`, or delete it if `schedule` is None."""
+        """None deletes the schedule."""
         raise NotImplementedError
 
     async def _in_thread(self, function: Callable[[], None]) -> None:
@@ -70,10 +70,7 @@ class Schedulable:
 def named_plan(
     schedule: Schedule, submission: SubmitTask, options: TaskOptions, task_names: Sequence[str], timezone: str
 ) -> TaskPlan:
-    """Build the plan of one of a task's named schedules.
-
-    `task_names` has the task's current name, and then its aliases. `timezone` is the default.
-    """
+    """`task_names` has the task's current name, and then its aliases. `timezone` is the default."""
     options.check_for_schedule(schedule)
     if submission.available_at is not None:
         raise ConfigError("a schedule cannot have run_after, because it sets the start time itself")
@@ -100,8 +97,8 @@ class ScheduleChange(NamedTuple):
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task, self.own_options)
-        # With `renamed`, the server follows a plan that has moved with its renamed task. After a set, that would delete
-        # the plan just set.
+        # With `renamed`, the server also finds the plan under its task's new name. When old names are cleaned up after
+        # `_set_plan`, that would delete the new plan.
         is_deletion = self.task is None
         for name in self.deleted:
             client.call(post("/v1/plans:delete", {"name": name, "renamed": is_deletion}, any_object))
@@ -110,10 +107,7 @@ class ScheduleChange(NamedTuple):
 def schedule_change(
     task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None, overridden: Collection[str] = ()
 ) -> ScheduleChange:
-    """The change that stores `plan` as the schedule `name`, or deletes it for None.
-
-    `overridden` names the options that the call has set itself.
-    """
+    """A `plan` of None deletes the schedule. `overridden` names the options that the call has set itself."""
     if any(declared.name == name for declared in options.named_schedules):
         raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)

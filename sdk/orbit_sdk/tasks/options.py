@@ -72,7 +72,7 @@ class DefinitionOptions(CallOptions, total=False):
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
-    """The options of a task or of one call. None means that an option is not set."""
+    """None means that an option is not set."""
 
     retry: RetryPolicy | None = None
     retry_on: tuple[type[BaseException], ...] | None = None
@@ -106,7 +106,7 @@ class TaskOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Build options from a user's keywords. An error also lists `other_names` as valid."""
+        """An error also lists `other_names` as valid."""
         refuse_unknown(given, [*other_names, *NAMES])
         return cls(**given)
 
@@ -437,7 +437,7 @@ NAMES = tuple(member.name for member in fields(TaskOptions))
 CALL_NAMES = tuple(CallOptions.__annotations__)
 # Each of these is a string, or a function of the task's arguments that returns one.
 KEY_OPTIONS = ("resource_key", "fairness_key", "sequence_key")
-KEY_MEMBERS = (*KEY_OPTIONS, "unique_key")  # These get a tenant's prefix.
+KEY_MEMBERS = (*KEY_OPTIONS, "unique_key")  # These get the prefix of the program's current tenant.
 _RENAMED = {"timeout": "attempt_timeout_ms", "expires_in": "expires_in_ms", "unique": "unique_key"}
 # The idempotency key is sent beside the submission.
 MEMBER_BY_OPTION = {name: _RENAMED.get(name, name) for name in CALL_NAMES if name != "key"}

@@ -6,7 +6,8 @@ Keys need this, because `send(1)` and `send(user_id=1)` are the same call, even 
 How a wrapper passes on its arguments is read from its source. A signature cannot show it: with `functools.wraps`, a
 wrapper that calls `function(session, *args)` has the same one as a wrapper that calls `function(*args)`.
 
-A call is *plain* if it has the form `function(a, b, *args, c=c, **kwargs)`.
+A wrapper's call is *plain* if it has the form `function(a, b, *args, c=c, **kwargs)`. A position is *presumed* if a
+decorator or middleware may insert arguments before it, so that a value there may reach a later parameter.
 """
 
 import ast
@@ -37,7 +38,7 @@ class _RequiredFit(NamedTuple):
     """A signature that a call must fit, once the context and the decorators' arguments are added."""
 
     signature: Signature
-    leading: int  # the number of positional arguments that are put in front of the caller's
+    leading: int  # the positional arguments that are put before the caller's
     added_keywords: frozenset[str]
 
 
@@ -50,9 +51,8 @@ class Parameters:
     defaults: Mapping[str, object] = field(default_factory=dict)
     var_positional: str = "*"  # the name of `*args`; the default cannot clash with a parameter's name
     var_keyword: str = "**"
-    # The parameters before which a decorator or middleware may insert arguments.
     presumed_positions: frozenset[str] = frozenset()
-    # Those among them whose default cannot be meant for a later parameter, as `full` in `(full=False, pages=10)`.
+    # The presumed positions whose default cannot be meant for a later parameter, as `full` in `(full=False, pages=10)`.
     distinct_defaults: frozenset[str] = frozenset()
     required: tuple[_RequiredFit, ...] = ()  # what `check` tests; if it is empty, no call is refused
     differ_from_signature: bool = False  # The signature that `inspect` reports does not describe the calls.
@@ -71,10 +71,7 @@ class Parameters:
             signature.bind(*[None] * leading, *args, **dict.fromkeys(sorted(passed)))
 
     def by_name(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
-        """Return the arguments by the name of their parameter.
-
-        Arguments that fit no parameter are kept under the names of `*args` and `**kwargs`.
-        """
+        """Arguments that fit no parameter are kept under the names of `*args` and `**kwargs`."""
         named = dict(zip(self.positional, args, strict=False))
         others = {name: value for name, value in kwargs.items() if name in named or name not in self.keywords}
         named |= {name: value for name, value in kwargs.items() if name not in others}
@@ -92,9 +89,9 @@ class Parameters:
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
     def behind_middleware(self) -> Parameters:
-        """Return these parameters for a task that has middleware.
+        """Return these parameters for a task with middleware, which may insert arguments.
 
-        Middleware may insert arguments, so an optional position is only presumed if a later default differs.
+        That can change a call's meaning only where a later parameter has another default, so those become presumed.
         """
         optional = [name for name in self.positional if name in self.defaults]
         presumed = set()
@@ -223,7 +220,7 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
         reached = _after_supplying(call.leading, call.keywords, inner)
     else:  # The source shows no direct call, so presume that the wrapper keeps the positions.
         reached = replace(inner, presumed_positions=frozenset(inner.positional))
-    if forwarding.is_doubtful:  # The source is missing or may be outdated, so it must not refuse a call.
+    if forwarding.is_doubtful:
         reached = replace(reached, required=(), differ_from_signature=True)
 
     # The wrapper may set any keyword that its source mentions, so omitting one need not mean the function's default.
@@ -264,7 +261,7 @@ def _combined(own: Parameters, inner: Parameters) -> Parameters:
 class OwnArguments(NamedTuple):
     """What a wrapper passes besides `*args` and `**kwargs`."""
 
-    leading: int  # the number of positional arguments before `*args`
+    leading: int
     keywords: frozenset[str]
 
 
@@ -337,7 +334,7 @@ def _source_of(function: FunctionType) -> _Source | None:
 
 
 def _may_have_changed(file: Path) -> bool:
-    """Compare ctimes, because a deploy can keep a file's modification time, or switch a link on its path."""
+    """Whether the file is newer than this process. A deploy can keep its mtime or switch a link, so use ctimes."""
     try:
         statuses = [file.stat(), *(path.lstat() for path in (file, *file.parents) if path.is_symlink())]
     except OSError:
@@ -395,7 +392,7 @@ class _Source:
 
     def _changes_any_keyword(self, node: ast.AST) -> bool:
         match node:
-            case ast.Name(id=self._kwargs, ctx=ast.Store()):  # kwargs = ...
+            case ast.Name(id=self._kwargs, ctx=ast.Store()):
                 return True
             case ast.Subscript(value=ast.Name(id=self._kwargs), ctx=ast.Store(), slice=key):  # kwargs[key] = ...
                 return not isinstance(key, ast.Constant)

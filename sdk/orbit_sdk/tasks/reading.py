@@ -87,7 +87,7 @@ def with_shared_tasks(parent_ids: dict[str, str | None], shared_ids: Iterable[st
 
 
 class TagSearch(NamedTuple):
-    """The filters of a search. An empty `handlers` or `states` does not restrict the search."""
+    """An empty `handlers` or `states` does not restrict the search."""
 
     tag: str
     limit: int

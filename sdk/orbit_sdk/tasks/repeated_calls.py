@@ -15,14 +15,14 @@ from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION
 lazy from orbit_sdk.client.blocking import OrbitClient
 
-# A call's digest has both options of a sequence as one.
+# Orbit reports a difference in either option of a sequence as `sequence_key`.
 _MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "sequence_key"}
 
 
 class Definition(NamedTuple):
-    """What is needed to tell a change of a task's definition from a different call.
+    """Tells a change of a task's definition from a different call.
 
-    `overridden` names the options that the call has set itself. `other_forms` takes a key and a submission.
+    `overridden` names the options that the call has set itself. `other_forms` returns earlier releases' forms of it.
     """
 
     aliases: Sequence[str] = ()

@@ -34,7 +34,6 @@ def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False
 
 
 def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
-    """Compute the delay that Orbit will choose."""
     attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
     retry = task.retry

@@ -2,8 +2,8 @@
 
 Each worker periodically sends the whole set. During a deploy the sets differ, and the newest one is *in effect*.
 
-After a deploy, Orbit has the newest worker build the submission of each schedule of `set_schedule` again from its
-stored arguments. Only the options that the call has chosen with `using()` stay as they were.
+A deploy can also change the options of plans that `set_schedule` created. Orbit then lists them as *outdated*, and the
+newest worker *refreshes* each from its stored arguments. Only options that were chosen with `using()` stay.
 """
 
 import hashlib
@@ -83,10 +83,9 @@ def task_name_in_errors(name: str) -> Iterator[None]:
 
 
 class ScheduleSync:
-    """Declares the schedules of the program `source` for as long as a worker runs.
+    """Declares the schedules of the program `source` while a worker runs.
 
-    A program without any also syncs, because its last one may just have been deleted. Schedules that were set at run
-    time follow the changes of `tasks`.
+    A program without any also syncs, because its last one may just have been deleted.
     """
 
     def __init__(
@@ -100,7 +99,7 @@ class ScheduleSync:
         self._source = source
         self._find = find
         self._tasks = tasks
-        self._outdated: Sequence[OutdatedPlan] = ()  # the plans whose options the next sync sends
+        self._outdated: Sequence[OutdatedPlan] = ()
         self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
 
@@ -168,10 +167,7 @@ class ScheduleSync:
             return result
 
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
-        """If the error is due to a deleted queue, look up the schedules' queues again.
-
-        The credentials file may have a deleted queue's ID. Looking it up by name may create the queue again.
-        """
+        """After a queue's deletion, look up the schedules' queues by name, which may create it again."""
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
@@ -209,10 +205,7 @@ class ScheduleSync:
 
 
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
-    """Return the tasks as the request lists them, one for each name.
-
-    The versions of a task share one document. If their queues differ, its schedules do not move.
-    """
+    """The versions of a task share one document. If their queues differ, its schedules stay where they are."""
     documents: dict[str, dict[str, Any]] = {}
     for task in tasks:
         document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})

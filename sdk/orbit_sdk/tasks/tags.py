@@ -13,13 +13,12 @@ TagSources = tuple[str | TagFunction, ...]
 
 
 class _Inherited(str):
-    """A tag that a call gets only if its own tags leave room."""
+    """A tag that a follow-up task takes from its cause, if its own tags leave room."""
 
     __slots__ = ()
 
 
 def inherited(tags: Iterable[str]) -> list[str]:
-    """Mark the tags that a follow-up task takes over from its cause."""
     return [_Inherited(tag) for tag in tags]
 
 

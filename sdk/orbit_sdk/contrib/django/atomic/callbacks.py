@@ -2,11 +2,11 @@
 
 A crash just after the commit would lose them, so a callback that only writes to the outbox runs early. All others run
 late, because a rollback would not undo their effects. To keep the order of the effects, an early callback's rows are
-postponed until the late callbacks before it have run.
+postponed until the late callbacks before it have run. A `Published` callback never runs: it only carries a child task.
 
-What a callback such as `lambda: send_mail.enqueue(order.id)` calls is found out without running it. A lambda has no
-reliable source, so its bytecode is followed on a model of the interpreter's stack. An instruction that is not listed
-here, such as a branch, makes the answer unknown.
+`calls_in` finds out what a callback such as `lambda: send_mail.enqueue(order.id)` calls, without running it. A lambda
+has no reliable source, so its bytecode is followed on a model of the interpreter's stack. An instruction that is not
+listed here, such as a branch, makes the answer unknown, and the callback then runs late.
 """
 
 import builtins
@@ -150,7 +150,7 @@ def _is_orbits_bookkeeping(callback: Callback) -> bool:
 
 
 def _only_uses_outbox(callback: Callback) -> bool:
-    """Whether the callback certainly has no effect but to write to the outbox. Calls are not followed."""
+    """Whether the callback certainly only writes to the outbox. The functions that it calls are not inspected."""
     if _is_outbox_method(_without_arguments(callback)):
         return True
     effects = [call for call in calls_in(callback) or () if _may_have_effect(call)]
@@ -208,10 +208,7 @@ class Attribute(NamedTuple):
 
 
 class Call(NamedTuple):
-    """A call that the function makes.
-
-    `callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` is None if arguments are unpacked.
-    """
+    """`callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` is None if arguments are unpacked."""
 
     callee: object
     keywords: tuple[str, ...] | None = None

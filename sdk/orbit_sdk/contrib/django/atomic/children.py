@@ -1,4 +1,7 @@
-"""Makes `publish()` part of atomic work: children are stored in the record, and submitted after the commit."""
+"""Makes `ctx.publish()`, which submits a child task, part of atomic work.
+
+The children are stored in the completion record, and submitted after the commit.
+"""
 
 import json
 from collections.abc import Iterable, Iterator
@@ -24,7 +27,7 @@ class Published:
     request: str
 
     def __call__(self) -> None:
-        """`Callbacks` takes it from the connection before the commit."""
+        """Do nothing. `Callbacks` takes this object from the connection before the commit."""
 
 
 @contextmanager

@@ -8,10 +8,7 @@ from orbit_sdk.errors import ConfigError
 
 
 def database_of(atomic: bool | str) -> str:
-    """Return the database alias for a value of the `atomic` option.
-
-    True means the outbox's database, so that the tasks which the function enqueues commit with it.
-    """
+    """True means the outbox's database, so that the tasks which the function enqueues commit with it."""
     alias = atomic if isinstance(atomic, str) else router.db_for_write(OutboxEntry)
     if alias not in connections.settings:
         raise ConfigError(f"atomic names the database {alias!r}, which is not in DATABASES")

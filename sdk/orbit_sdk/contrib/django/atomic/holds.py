@@ -34,7 +34,7 @@ _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote 
 
 
 class PostponedRows:
-    """The rows of one transaction, in the order of their callbacks."""
+    """The rows of one transaction, in one `_CallbackRows` for each early callback."""
 
     def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx
@@ -118,10 +118,7 @@ class _CallbackRows:
                 wake_relay_on_commit(self._alias, destination)
 
     def make_due_in(self, seconds: float) -> None:
-        """Set the rows' due time.
-
-        `created_at` moves too, because delays, expiry and the order of cancels count from it.
-        """
+        """`created_at` moves too, because delays, expiry and the order of cancels count from it."""
         moment = timezone.now() + timedelta(seconds=seconds)
         # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
         lead = F("created_at") - F("next_attempt_at")
@@ -146,10 +143,7 @@ class _CallbackRows:
             self._note_command(command, self._alias)
 
     def _note_entries(self, execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
-        """Note the key digests among the parameters of an INSERT into the outbox.
-
-        Most entries are inserted with plain SQL, which sends no signal, so their digests come from its parameters.
-        """
+        """Note the key digests among the parameters of an INSERT of entries, because plain SQL sends no signal."""
         result = execute(sql, params, many, context)
         if _INSERTS_ENTRIES.search(str(sql)):
             rows = params if many else [params]

@@ -1,6 +1,7 @@
 """Commits the writes of an atomic task or step together with its completion record.
 
-Every transaction first locks the record, so the attempts and lookups of one piece of work run one at a time. A stalled
+After an interrupted attempt, a *lookup* (`settle`) reads the record to learn whether the work has committed. Every
+transaction first locks the record, so the attempts and lookups of one piece of work run one at a time. A stalled
 attempt could commit after a lookup has found no result, so the lookup leaves a fence. Fences are in the record itself,
 because under REPEATABLE READ only a locked row is certain to be current.
 """
@@ -102,7 +103,7 @@ class _Completion:
                 open_transaction.close()  # the commit
             except DatabaseError as error:
                 record = self._after_failed_commit(error, token)
-                if record.result is None:  # The commit has really failed.
+                if record.result is None:
                     raise
                 if record.attempt_id != self._ctx.attempt_id:  # Another attempt committed, and runs the callbacks.
                     self.submit_children(record)
@@ -165,7 +166,7 @@ class _Completion:
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error
-            # A test skips waits, so RecordUnavailable would make it retry in a tight loop.
+            # RecordUnavailable makes the task wait and try again. A test skips waits, so it would loop.
             if not _is_in_worker(self._alias):
                 raise
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error
@@ -253,5 +254,5 @@ def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _V
 
 
 def _quoted_names(connection: BaseDatabaseWrapper) -> tuple[str, str]:
-    """Quote the table and its column `key`, which is a reserved word."""
+    """`key` is a reserved word."""
     return connection.ops.quote_name(CompletionRecord._meta.db_table), connection.ops.quote_name("key")

@@ -35,10 +35,7 @@ _COLUMNS = (
 
 
 def check_tenant_apps(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Report settings that install Orbit's app in each tenant's schema.
-
-    This is a warning, because a project may enqueue only in the public schema, or relay each tenant itself.
-    """
+    """This is only a warning, because a project may enqueue only in the public schema, or relay each tenant itself."""
     config = OutboxEntry._meta.app_config
     names = {config.name, f"{type(config).__module__}.{type(config).__name__}"}
     for setting, installed in _tenant_apps().items():
@@ -52,10 +49,7 @@ def check_tenant_apps(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
 
 
 def check_unread_outboxes(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Report outboxes that no relay reads, by looking into the databases.
-
-    This finds what settings do not show, such as tables that were left behind, or a router that follows the request.
-    """
+    """Query the databases for what settings do not show, such as leftover tables or a per-request router."""
     for alias in databases or ():
         vendor = connections[alias].vendor
         if vendor == "postgresql" and _tenant_apps():
@@ -109,7 +103,6 @@ def _has_outbox(alias: str) -> bool:
 
 
 def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
-    """Report entries that have long been due and were never tried, with the command that would send them."""
     due_before = timezone.now() - timedelta(minutes=UNREAD_MINUTES)
     unread = OutboxEntry.objects.using(alias).filter(
         state=OutboxState.PENDING, attempts=0, next_attempt_at__lt=due_before
@@ -133,7 +126,7 @@ def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
 
 
 def check_character_sets(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Report connections and tables that refuse some text. These are warnings, because all other tasks work."""
+    """These are only warnings, because tasks without such characters work."""
     models = [model for model in apps.get_models() if model._meta.app_label in _APP_LABELS]
     for alias in databases or ():
         if connections[alias].vendor != "mysql":

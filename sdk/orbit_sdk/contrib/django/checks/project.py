@@ -75,10 +75,7 @@ def check_celery_app(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.compatibility)
 def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Report an untested Python, and libraries that lack the private names which Orbit uses.
-
-    It includes what only a worker uses, so that the problem shows before a deployment.
-    """
+    """This includes what only a worker uses, so that the problem shows before a deployment."""
     untested = python.untested_version()
     if untested:
         yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
@@ -89,14 +86,14 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(deploy=True)
 def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that there are credentials. Only for deployments: development and tests need none."""
+    """Only a deployment needs credentials."""
     for backend in _backends():
         yield from backend.check_connection()
 
 
 @register(Tags.urls)
 def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that requests reach Orbit's admin site. These are warnings, because tasks run without it."""
+    """These are only warnings, because tasks run without the admin site."""
     for mount in mounts():
         prefix = "/" + unquote(mount.path).removeprefix(get_script_prefix())
         if not has_project_login():
@@ -128,7 +125,7 @@ def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.database)
 def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the outbox and the completion records use InnoDB on MySQL and MariaDB, so that rollbacks work."""
+    """On MySQL and MariaDB, only InnoDB tables are rolled back."""
     from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
 
     for alias in databases or ():
@@ -171,7 +168,7 @@ def _check_task_options(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_limited_queues(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report unknown names in QUEUE_LIMITS. A misspelled name would leave the intended queue without limits."""
+    """A misspelled name would leave the intended queue without limits."""
     try:
         limited = declared_limits(project.backend.options)
         unknown = limited.keys() - (project.queues or ["default"])
@@ -262,7 +259,7 @@ def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report tasks that Orbit would refuse. These are warnings, because a call can set other options."""
+    """These are only warnings, because a call can set other options."""
     from orbit_sdk.app.sending import policy_of_app
 
     for path, task in project.tasks.items():
@@ -292,7 +289,7 @@ def _check_execution(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_worker(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """Report what would stop a worker from starting. These are warnings, because the web process still works."""
+    """These are only warnings, because the web process still works."""
     from orbit_sdk.worker.handling.handlers import Handlers
 
     problems = []

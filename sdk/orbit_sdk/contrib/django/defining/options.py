@@ -25,7 +25,7 @@ class InvalidSetting(ConfigError):
 
 
 def options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptions:
-    """Return the options in effect: those of the decorator or `.using()`, then `TASK_OPTIONS`, then `DEFAULTS`."""
+    """Return the options in effect. The decorator and `using()` override `TASK_OPTIONS`, which overrides `DEFAULTS`."""
     settings = (backend or task.get_backend()).options
     options = _before_defaults(task, settings)
     if "DEFAULTS" in settings:
@@ -52,7 +52,7 @@ def _before_defaults(task: DjangoTask, settings: Mapping[str, Any]) -> TaskOptio
 
 
 def own_options(task: DjangoTask) -> TaskOptions:
-    # A task that was defined for another backend has none.
+    # A task of another backend lacks these attributes.
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
@@ -85,10 +85,7 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask) -> TaskOptions:
-    """Complete the options with the defaults.
-
-    A default that conflicts with another option, or needs one that is not set, is left out without an error.
-    """
+    """A default that conflicts with another option, or needs one that is not set, is left out without an error."""
     usable = defaults.given()
     if not usable:
         return options

@@ -33,10 +33,7 @@ _cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)
 
 @dataclass(frozen=True)
 class Call:
-    """The arguments and Django's priority of one enqueued task.
-
-    `reference` is the id of the result, or None if the call bypassed the outbox.
-    """
+    """`priority` is Django's. `reference` is the id of the result, or None if the call bypassed the outbox."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -82,7 +79,7 @@ def known_task(path: str) -> DjangoTask | None:
 
 
 def declared_task(path: str) -> DjangoTask | None:
-    """Like `known_task`, among the tasks that are imported already."""
+    """Like `known_task`, but imports nothing."""
     for (_backend_alias, module_path), task in DECLARED_TASKS.copy().items():
         if module_path == path:
             return task

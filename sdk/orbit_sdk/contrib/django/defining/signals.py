@@ -34,10 +34,7 @@ def _signals(name: str) -> Iterator[Signal]:
 
 
 def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -> None:
-    """Send the signal, with a savepoint in each open transaction.
-
-    Without the savepoints, a receiver's failed query would make the caller's transaction roll back silently.
-    """
+    """Without the savepoints, a receiver's failed query would make the caller's transaction roll back silently."""
     if count_receivers(signal) <= 1:  # Django's own receiver makes no query.
         signal.send_robust(sender, task_result=task_result)
         return
@@ -46,8 +43,7 @@ def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -
         for alias in aliases:
             savepoints.enter_context(transaction.atomic(using=alias))
         responses = signal.send_robust(sender, task_result=task_result)
-        # `send_robust` returns a receiver's exception instead of raising it, so the savepoints need an explicit
-        # rollback.
+        # `send_robust` has caught the exception, so the savepoints need an explicit rollback.
         if any(isinstance(response, DatabaseError) for _, response in responses):
             for alias in aliases:
                 transaction.set_rollback(True, using=alias)

@@ -1,7 +1,8 @@
 """Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
 
-One call has several *forms*. Its payload has an `id` only if it went through the outbox. Its level depends on the SDK's
-version, and on whether the process knew the namespace's priority policy.
+Orbit refuses a repeated idempotency key if the content differs, but one call has several *forms*. Its payload has an
+`id` only if it went through the outbox. Its level depends on the SDK's version, and on whether the process knew the
+namespace's policy.
 """
 
 import hashlib
@@ -73,7 +74,10 @@ def check_arguments(
 
 @contextmanager
 def unchecked_arguments() -> Iterator[None]:
-    """Skip the check for a call that Orbit makes. Nobody would see its TypeError, but a failed task can be replayed."""
+    """Skip `check_arguments` when a worker enqueues a follow-up task.
+
+    A TypeError there would lose the call. Without the check, the task fails when it runs, and can be replayed.
+    """
     token = _checks_arguments.set(False)
     try:
         yield
@@ -131,5 +135,8 @@ def _definition_of_entry(submission: SubmitTask) -> Definition:
 
 
 def find_same_call(client: OrbitClient, key: str, task: SubmitTask) -> Accepted | None:
-    """Like `find_earlier_call`, for a relay, which has only the entry."""
+    """Return the task that has `key` if it is the same call in another form, or under a former name.
+
+    A relay asks this after a conflict. `deadline=0.0` turns off retries, because the relay repeats the row itself.
+    """
     return find_earlier_call(client, key, task, _definition_of_entry(task), deadline=0.0)

@@ -108,7 +108,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
     def __post_init__(self) -> None:
         with as_invalid_task(self):
-            options = own_options(self)  # It validates the fields.
+            options = own_options(self)
             if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
                 raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
         # Validation has turned these lists into tuples, which keep the task hashable.
@@ -217,10 +217,7 @@ def _declared_task(task: OrbitTask) -> OrbitTask | None:
 
 
 def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
-    """Import the task at `path`, and return a copy with the pickled changes.
-
-    Stored pickles refer to this function by name. It does not validate, because the settings may have changed.
-    """
+    """Stored pickles refer to this function by name. It does not validate, because the settings may have changed."""
     task: DjangoTask = copy_task(import_string(path))
     for name, value in changes.items():
         object.__setattr__(task, name, value)

@@ -1,7 +1,10 @@
 """Activates a task's tenant for code that runs outside the task's middleware, such as a signal's receivers.
 
 Only the item of `MIDDLEWARE` that activates tenants is entered, because the others time or report attempts. A process
-finds it once, by entering each item until `CURRENT_TENANT` returns the tenant.
+finds it once, by entering each item until `CURRENT_TENANT` returns the tenant. The item gets a `_TenantContext` in
+place of the task's context, which is the argument `attempt` if a task is running.
+
+`in_thread_pools` activates the tenant for the functions that its block passes to thread pools.
 """
 
 import asyncio
@@ -80,7 +83,7 @@ def during_attempt(activation: Activation) -> Iterator[None]:
 
 
 def of_attempt() -> AbstractContextManager[None]:
-    """Return a context manager that activates the tenant of the running task."""
+    """Activate the tenant that `during_attempt` has stored, for the commit callbacks of an atomic task."""
     return _of_attempt.get()()
 
 
@@ -132,7 +135,7 @@ def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitSta
     positions = range(len(middleware)) if known_position is None else [known_position]
     contexts = [_TenantContext(tenant, attempt)]
     if known_position is None and attempt is not None:
-        # Searching without the attempt first keeps the other items from recording an attempt that does not exist.
+        # Search without the attempt first. Items that record attempts then raise `_NeedsAttempt`, and record nothing.
         contexts.insert(0, _TenantContext(tenant))
     for context in contexts:
         for position in positions:

@@ -129,7 +129,7 @@ def tenant_in(tags: Iterable[str]) -> str | None:
 
 @contextmanager
 def following(key: str, tags: Collection[str]) -> Iterator[None]:
-    """Give a follow-up task the tenant of its cause, which has `tags`."""
+    """Treat the block's call as a follow-up task with this key. It gets the tenant in `tags`, those of its cause."""
     token = _follow_up.set(_FollowUp(key, tags))
     try:
         yield

@@ -139,7 +139,7 @@ class Command(ServiceCommand):
         connections before they fork, and under `guard_connections` even that would start a thread.
         """
         with self.start_libraries(options, runs_worker=runs_worker) as libraries:
-            notice = patching_notice()  # a warning if a library such as gevent has patched the process
+            notice = patching_notice()
             if notice:
                 self._warn(notice)
             guard_connections()
@@ -262,7 +262,7 @@ class Command(ServiceCommand):
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
-            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf  # how long to wait for Orbit
+            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf
             service.apply_queue_limits(wait_seconds=wait_seconds)
             service.watch_failures(wait_seconds=wait_seconds)
             if connection.is_development_node(service.client.credentials):

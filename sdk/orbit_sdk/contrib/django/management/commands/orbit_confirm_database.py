@@ -37,7 +37,6 @@ class Command(DatabaseCommand):
             raise CommandError(f"--database: DATABASES has no alias {database!r}", returncode=2)
         try:
             guard = DevelopmentGuard(database) if _uses_development_server() else ProjectGuard(database)
-            # It accepts the database that was refused last, and raises ConfigError if that has another ID.
             confirm_database(_namespace_of(backend), database_id, guard)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None

@@ -80,7 +80,7 @@ class Command(ServiceCommand):
             if options["retry_refused"]:
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
-                with own_statements():  # It limits the time of each statement.
+                with own_statements():
                     self._send_due(relay, retention, signals)
             else:
                 # This job ends the command if its settings no longer lead to a usable database, so that it restarts.

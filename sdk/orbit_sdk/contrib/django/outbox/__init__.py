@@ -10,11 +10,11 @@ The `TASKS` backend's `enqueue()` writes to the outbox. To submit a task that is
 
 - An *entry* stores one submission as JSON, its *request*, under an idempotency key, its *key*. Its *reference* is the
   start of the key's digest.
-- A *command* is the row of a cancel, a signal or a change of a schedule.
 - An unsent entry is *superseded* if a newer debounced call has replaced it. A relay eventually *prunes* sent entries.
+- A canceled entry is still sent, as a tombstone. CANCEL_REFUSED marks one whose tombstone Orbit did not permit.
 - `alias` and `using` name a database. `backend` is the alias in TASKS whose relay sends the row.
 
-Functions write in the caller's transaction.
+Functions write in the caller's transaction. The terms of `orbit_sdk.tasks` apply.
 """
 
 # The backend imports this package before the models can be loaded.

@@ -1,6 +1,6 @@
 """Sends the tasks of an App through the outbox (`Config(outbox=True)`).
 
-`orbit_sdk.app` does not depend on Django, so the class `OutboxHandle` is registered as its `OutboxWriter`.
+`orbit_sdk.app` does not depend on Django, so it reaches the outbox through the class methods of `OutboxHandle`.
 """
 
 from collections.abc import Callable, Sequence

@@ -52,7 +52,7 @@ class Statement(NamedTuple):
 
 
 class Written(NamedTuple):
-    """The time of the new entries and, for each call, the entry that already had its key or None."""
+    """`earlier` has, for each call, the entry that already had its key, or None."""
 
     created_at: datetime
     earlier: list[OutboxEntry | None]
@@ -86,7 +86,10 @@ def add_many(
     *,
     backend: str | None = None,
 ) -> Written:
-    """Raises OutboxConflict unless a key that is taken stands for the same call, or one of `other_forms(index)`."""
+    """Write the entries. A key that is taken must stand for the same call, or this raises OutboxConflict.
+
+    `other_forms(index)` returns the other submissions that count as that call (see `defining/submissions.py`).
+    """
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
         existing_by_key = _stored([entry.key for entry in entries if not entry.is_new], alias)
@@ -119,7 +122,7 @@ def add_many(
 def add_new(
     key: str, task: SubmitTask, *, backend: str | None = None, together_with: Statement | None = None
 ) -> datetime:
-    """Write one entry with a generated key, usually without a model instance, and return its time.
+    """Write one entry with a generated key, and return its time.
 
     `together_with` is an INSERT that must commit with the entry. On PostgreSQL, both are one statement, which needs no
     round trips for a transaction.
@@ -182,7 +185,7 @@ def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
 def _insert_unless_taken(
     entries: Sequence[NewEntry], alias: str, destination: str, now: datetime
 ) -> dict[str, OutboxEntry]:
-    """Insert the entries, except those whose keys other transactions take meanwhile. Return theirs, by key."""
+    """Insert the entries. Return, by key, those that other transactions have inserted with the same keys meanwhile."""
     if all(entry.is_new for entry in entries):
         _insert(entries, alias, destination, now)
         return {}
@@ -208,8 +211,8 @@ def _insert_unless_taken(
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
     """Sort the entries by the digests of their keys, so that transactions that insert the same keys do not deadlock.
 
-    Due times that are a microsecond apart preserve the order of the calls. Within a sequence, relays go by ID instead,
-    so its calls are sorted stably by the sequence key.
+    Due times that are a microsecond apart preserve the order of the calls. The calls of a sequence are sent in the
+    order of their IDs instead, so they are sorted by the sequence key, which keeps them in order.
     """
     with_due_times = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
@@ -219,7 +222,7 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 
 def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None:
-    """Give debounced entries their IDs as positions, in the order of the calls instead of the lock order."""
+    """Store the order of debounced calls in `position`, because the last call wins and their IDs are in lock order."""
     if len({entry.keys.burst for entry in debounced}) == len(debounced):  # No two of them compete.
         return
     stored = _stored([entry.key for entry in debounced], alias)

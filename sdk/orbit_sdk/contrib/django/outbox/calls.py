@@ -1,6 +1,6 @@
-"""Writes calls of tasks and flows, and changes of schedules, to the outbox, in the current transaction.
+"""Writes calls of tasks, and changes of schedules, to the outbox.
 
-A repeat of the same call gets the earlier entry.
+A repeat of the same call gets the earlier entry. `definition` says which differences still count as the same call.
 """
 
 import json
@@ -36,12 +36,12 @@ def write_call(call: Outgoing, definition: Definition, backend: str | None = Non
 
 
 def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str | None = None) -> batches.Written:
-    """Write all calls or none."""
     new_entries = []
     template = None
     for index, call in enumerate(calls):
         try:
-            if call.template is not template:  # What calls have in common is encoded once.
+            # The template, a submission without its payload, is encoded once for all calls that share it.
+            if call.template is not template:
                 template = call.template
                 encode = batches.request_encoder(template)
                 priority, keys = entries.sending_priority(template), keys_of(template)

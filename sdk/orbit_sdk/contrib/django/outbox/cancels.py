@@ -18,7 +18,7 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import encode_text
 
-# Announces new commands, because plain SQL sends no `post_save`.
+# Tells `atomic/holds.py` about new commands, because plain SQL sends no `post_save`.
 stored = Signal()
 
 

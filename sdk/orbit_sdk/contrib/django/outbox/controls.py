@@ -34,7 +34,8 @@ _OWN_DELIVERY_TIME = timedelta(seconds=1)
 class OutboxControl:
     """Stores each request as a command, and delivers it at once if there is no open transaction and Orbit has the task.
 
-    `client` is called only for that delivery, because a web process may have no credentials.
+    `client` is called only for that delivery, because a web process may have no credentials. A cancel includes the
+    task's descendants unless `children` is False. With None, it is refused if they and the task have all ended.
     """
 
     def __init__(self, reference: str, client: Callable[[], OrbitClient], destination: str = MAIN) -> None:
@@ -122,7 +123,7 @@ class OutboxControl:
         return None
 
     def _store(self, entry: OutboxEntry | cancels.Entry | None, *, delivers: bool, **fields: str) -> OutboxCommand:
-        """Store a command. `delivers` means that this process is about to deliver it."""
+        """`delivers` means that this process is about to deliver the command."""
         now = timezone.now()
         return OutboxCommand.objects.using(self._alias).create(
             reference=self._reference,

@@ -1,4 +1,9 @@
-"""Writes, finds and retries outbox entries, in the caller's transaction."""
+"""Writes, finds and retries outbox entries, and decides whether a call with a used key repeats the stored call.
+
+`require_same` compares two entries' requests as they are. `require_same_call` is the lenient second check. It also
+accepts the call's other *forms*, such as the one that another release would write, and changes of the task's
+definition.
+"""
 
 import hashlib
 import time
@@ -134,7 +139,6 @@ def _add_related_rows(entry: OutboxEntry, task: SubmitTask, alias: str) -> None:
 
 
 def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
-    """Have a relay erase the arguments of these sensitive entries."""
     commands = [
         OutboxCommand(
             reference=reference_of(entry.key),
@@ -181,7 +185,7 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
     """Raise OutboxConflict unless the stored entry is the same call as one of `forms`, the current one first.
 
-    Options that come from the task's `definition` may differ, because a deploy may have changed the decorator.
+    Options for which `definition.explains` is true come from the decorator. They may differ, because of a deploy.
     """
     differences = []
     for task in forms:
@@ -193,13 +197,13 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
 
 
 def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
-    """Return the members of the comparison that came closest. The first of `differences` is the exact one."""
+    """Choose the members for the error message. The first of `differences` is from the exact comparison."""
     closest = min(differences, key=len)
     causes = set(closest)
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
     if "payload" in causes and call_has_other_priority:
-        # The closest comparison may see a Django task's priority differ only in the payload.
+        # The closest form may have the stored priority, so that only Django's priority in the payload differs.
         causes.add("priority")
     return sorted(causes)
 
@@ -332,7 +336,6 @@ def with_reference(reference: str) -> QuerySet[OutboxEntry]:
 
 
 def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
-    """Return the entries that Orbit has refused, including those that were canceled too."""
     return _refused_by_orbit(OutboxEntry.objects.using(alias).filter(destination=destination))
 
 
@@ -483,7 +486,7 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
         complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
         complete.setdefault("delay_ms", 0)
-    # Otherwise, a task without a priority gets that of its queue, its namespace or its parent.
+    # The default is 0 only in this case. Otherwise it is the priority of the queue, the namespace or the parent.
     if policy is Policy.AGED and "parent_task_id" not in members:
         complete.setdefault("priority", 0)
     return complete

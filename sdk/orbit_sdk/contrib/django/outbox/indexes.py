@@ -1,6 +1,7 @@
-"""Derives the columns and rows by which relays and searches find outbox entries: their keys, places and tags.
+"""Derives the columns and rows by which relays and searches find outbox entries.
 
-The columns hold hashes, so that keys are compared byte for byte whatever the database's collation.
+A *place* is a row that lists an unsent entry under its sequence, so that relays send the sequence in order. The columns
+hold hashes, so that keys are compared byte for byte whatever the database's collation.
 """
 
 import hashlib
@@ -19,10 +20,9 @@ from orbit_sdk.models.tasks import SubmitTask
 
 
 class EntryKeys(NamedTuple):
-    """The values of an entry's two grouping columns.
+    """The columns by which relays group entries. `burst` identifies the debounce group.
 
-    `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits. `burst` is
-    the column that identifies the entry's debounce group.
+    `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits.
     """
 
     fairness_hash: int = 0
@@ -58,7 +58,7 @@ def add_places(entries: Iterable[OutboxEntry], alias: str) -> None:
 
 
 def tags_in(request: str) -> list[str]:
-    # Most requests have no tags, so the text is searched before it is parsed.
+    # Most requests have no tags, and need not be parsed.
     if '"tags"' not in request:
         return []
     return list(decode(request).get("tags", ()))

@@ -1,10 +1,12 @@
 """Finds the unsent entries that have a tag, and cancels all tasks with a tag through the outbox.
 
-A cancel is stored for each task that has the tag now, so later ones are unaffected without any comparison of times. The
-follow-up tasks of canceled tasks are spared: they inherit the tag, so a repeated cancel would reach them.
+A cancel is stored for each *target*, a task or unsent entry that has the tag now, so later calls are unaffected. The
+follow-up tasks of canceled tasks are spared: they inherit the tag, so a repeated cancel would reach them. Only the key
+of its outbox entry shows that a task is a follow-up, and of which task.
 
-There is an index by tag and one by state, but none by both, and either set can be large. So the search reads growing
-parts of both in turn, until one of them ends. The argument `ranges` must contain every entry that meets `condition`.
+`UnsentEntries` has an index by tag and one by state, but none by both, and either set can be large. So it reads growing
+parts of both in turn, until one of them ends. Its argument `ranges`, parts of the index by state, must contain every
+entry that meets `condition`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -36,7 +38,7 @@ FIRST_ROWS = 50
 GROWTH = 4
 IDS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
 
-# Ranges of `orbit_outbox_by_key`, the index by state. A superseded entry is REFUSED, with the hash BEFORE_ALL_KEYS.
+# Values for `ranges`. CURRENT leaves out the superseded entries, which are REFUSED with the hash BEFORE_ALL_KEYS.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -122,7 +124,7 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
         if not bypassed_outbox:
             call = read_payload(task.payload)
             references[task.task_id] = None if call is None else call.reference
-    # Only a Django task's payload shows its reference. A search of Orbit's tables returns the others too.
+    # Only a Django task's payload shows its reference. A search in a derived database finds the others.
     if None in references.values():
         for match in reader.with_tag(TagSearch(tag, PAGE_LIMIT_MAX, states=CANCELABLE)):
             if match.reference is not None and match.task.task_id in references:

@@ -1,4 +1,4 @@
-"""Wakes a relay when a transaction that wrote to the outbox has committed.
+"""Wakes a relay when a transaction that wrote to the outbox has committed. A failure is only logged.
 
 A datagram reaches a relay on the same machine, and PostgreSQL's notification one on any machine. After a notification,
 a process skips further ones for a short *silence*, during which the relay polls.
@@ -23,7 +23,7 @@ from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener, socket_add
 from orbit_sdk.internals.django import runs_commit_hooks
 
 _log = logging.getLogger("orbit_sdk.outbox")
-STREAM = "stream"  # the payload that announces the longer silence
+STREAM = "stream"  # the payload with which a busy sender announces a longer silence
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
@@ -47,7 +47,6 @@ def due_time_of_command(using: str, now: datetime) -> datetime:
 
 
 def wake_relay_on_commit(using: str, destination: str) -> None:
-    """Wake the relay once the current transaction has committed, or now if there is none. Never raises."""
     in_memory.note_outbox_entry()
     connection = connections[using]
     notifies = uses_notifications(connection)
@@ -61,10 +60,7 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
 
 
 def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Send the datagram and the notification after a commit.
-
-    Every write registers this, because a savepoint's rollback drops callbacks. Only the first call notifies.
-    """
+    """Every write registers this, because a savepoint's rollback drops callbacks. Only the first call notifies."""
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
     # Inside a transaction, NOTIFY would wait for the next commit.

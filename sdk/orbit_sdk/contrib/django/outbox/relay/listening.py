@@ -1,13 +1,14 @@
 """Decides when a relay's next round begins: at the announcement of a new entry, or after a pause.
 
-Entries that are committed during a sender's silence (see `outbox.wakeups`) go unannounced, so a round that begins
-during a silence is always followed by another.
+After a notification, a sender skips further ones for a short *silence*. So a round that begins during a silence is
+always followed by another.
 
 While every entry is announced, the relay can poll less often. But a writer may not notify, for example if it dies after
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
 A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
-entries, the next begins no sooner than GATHER_SECONDS later. Here, a notification counts as a wake-up.
+entries, the next begins no sooner than GATHER_SECONDS later. Here, a notification counts as a wake-up, and a *session*
+is a database connection.
 """
 
 import logging
@@ -62,13 +63,13 @@ class Announcements(WakeUps):
         self.is_poll = False
 
     def are_reliable(self) -> bool:
-        """Return whether every new entry can be expected to be announced, so that the relay may poll less often."""
+        """Whether every new entry can be expected to be announced."""
         has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
         has_missed_recently = time.monotonic() < self._missed_at + DISTRUST_SECONDS
         return has_heard and self._has_found_work and not has_missed_recently
 
     def record_new_work(self) -> None:
-        """Note that the current round has found new work. It counts as missed if nothing announced it."""
+        """Count the current round's work as missed if nothing announced it."""
         if self.is_poll and not self._follows_silence:
             self._previously_missed_at, self._missed_at = self._missed_at, self._round_began_at
         self._has_found_work = True
@@ -109,7 +110,7 @@ class Announcements(WakeUps):
         """Wait up to `seconds`. Return whether an announcement arrived, or a sender's silence may have hidden one."""
         if self._stop_socket is None:
             return super().wait(seconds, stopping)
-        self.listen()  # Take the socket for wake-ups, if no other relay on this machine has it.
+        self.listen()  # Take the socket for wake-ups, unless another relay has it.
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at
@@ -127,7 +128,7 @@ class Announcements(WakeUps):
     def _wait_for_datagram(self, seconds: float) -> bool:
         """Return whether a wake-up arrives within `seconds`. A notification or a stop ends the wait early too."""
         with selectors.DefaultSelector() as selector:
-            for source in (self._stop_socket, self._socket, self._subscription):  # `_socket` receives the wake-ups.
+            for source in (self._stop_socket, self._socket, self._subscription):
                 if source is not None:
                     selector.register(source, selectors.EVENT_READ)
             return any(key.fileobj is self._socket for key, _ in selector.select(seconds))

@@ -6,6 +6,9 @@ holder.
 
 One relay on each machine has the socket for wake-ups. `Listener.close` leaves the socket to the others, until the next
 `Listener.wait`.
+
+On PostgreSQL, a *bookmark* lets a round skip the dead rows that an old snapshot keeps. In a `RoundResult`, `seen`
+counts the rows that were tried, and `later` those that must be tried again.
 """
 
 import logging
@@ -130,7 +133,7 @@ class Relay:
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
         With `_lease`, the relay takes turns with those of other instances (see `relay.py`).
         """
-        guard_connections()  # Database connections now recover from a failover.
+        guard_connections()
         wake_ups = Announcements(self._entries.db, self._destination)
         with ExitStack() as cleanup, closing(Turns(_lease, wake_ups)) as turns:
             cleanup.callback(wake_ups.finish)
@@ -262,7 +265,7 @@ class Relay:
 
 
 class Turns:
-    """Tells a relay when to send, and maintains its lease. A relay without a lease always sends."""
+    """A relay without a lease always sends."""
 
     def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
         self._lease = lease
@@ -286,7 +289,7 @@ class Turns:
         return self._lease is not None and self._lease.is_shared
 
     def wait_for_turn(self, stopping: threading.Event) -> bool:
-        """Return whether to send in this round. A standby pauses first."""
+        """A standby pauses first."""
         lease = self._lease
         if lease is None or not lease.is_standby:
             return True
@@ -298,11 +301,11 @@ class Turns:
             return True
         if stopping.is_set():
             return False
-        lease.refresh(at_once=True)  # This takes the lease if it is free or has expired.
+        lease.refresh(at_once=True)
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:
-        """Renew the lease if that is due. Renewing after the round keeps that statement from delaying an entry."""
+        """Renewing the lease after the round keeps that statement from delaying an entry."""
         if self._lease is not None:
             if has_sent:
                 self._lease.record_success()

@@ -33,7 +33,7 @@ from orbit_sdk.errors import (
     UnverifiableResponse,
 )
 
-# Until a row has failed this often, an unanswered request counts as an outage without a probe.
+# Until a row has failed this often, an unanswered request counts as an outage, without asking `_answers_probe`.
 ATTEMPTS_BEFORE_PROBE = 3
 _NO_TASK = "0" * 32  # a well-formed ID that no task has
 
@@ -75,11 +75,11 @@ class RemoteOrbit(Orbit):
         return Answer(Status.LATER, code=code, message=message, retry_after_ms=retry_after_ms or 0)
 
     def _reconsidered(self, row: Row, answer: Answer) -> Answer:
-        """Take back a refusal that this process can resolve."""
+        """Replace Orbit's refusal of a call with a better answer, if this process can resolve the cause."""
         if row.request is None:
             return answer
         try:
-            # This creates the queue again, like a relay that has not cached its ID.
+            # The queue was deleted after its ID was cached. The lookup creates it again, so the row can be retried.
             if answer.queue_is_deleted and look_up_again(self._client, queue_of(row.request)):
                 return answer._replace(status=Status.LATER)
             if answer.code == "IDEMPOTENCY_CONFLICT":  # Only the project knows the former names of its tasks.
@@ -138,7 +138,7 @@ def describe(error: OrbitError) -> tuple[str, str]:
 
 @dataclass(frozen=True)
 class _Answer:
-    """An `Answer` in a response, whose types are checked."""
+    """The fields of `Answer`, as a dataclass with which the response's types are checked."""
 
     status: Status
     task_id: str = ""

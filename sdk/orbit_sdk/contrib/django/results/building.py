@@ -2,6 +2,9 @@
 
 A result shows its *enqueue values*: `enqueued_at`, and the call's options as fields of `result.task`. They come from
 the outbox entry, or else from the task in Orbit.
+
+`result_of_entry` starts from an entry, and `result_of_task` from an ID without one. `result_of_row` and
+`result_of_found` take a task that a wait or a search by tag has read already.
 """
 
 import logging
@@ -87,7 +90,7 @@ def new_result(
 def result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
-    """Return a READY result. With `must_fit`, an argument that does not fit its type is an error."""
+    """With `must_fit`, an argument that does not fit its type is an error."""
     result = OrbitTaskResult(
         task=task,
         id=result_id,
@@ -184,7 +187,7 @@ def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: OfferedT
     read = partial(_read_earlier_attempts, alias, offered, result.id, defaults)
     if in_memory.orbit is None:
         defer_fields(result, list(defaults), DeferredRead(read, defaults))
-    else:  # as in `_add_enqueue_values`
+    else:
         update_result(result, **read())
 
 
@@ -226,7 +229,7 @@ def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 def result_of_row(
     backend: SendsToOrbit, result_id: str, row: Task, entry: OutboxEntry | None = None
 ) -> OrbitTaskResult:
-    """Return the result of a task that has been read already, and whose entry has been sent if it has one."""
+    """`entry` must have been sent, if there is one."""
     _require_visible(backend, result_id, row.tags)
     if entry is None:
         result = _enqueued_result(backend, result_id, row)
@@ -373,7 +376,7 @@ def _enqueue_values_of_entry(entry: OutboxEntry, request: Mapping[str, Any]) -> 
 
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """Return the enqueue values except the idempotency key, which Orbit's task lacks."""
+    """Orbit's task lacks the idempotency key."""
     # Orbit does not store `run_after`. A task's `available_at` begins with that value, but a retry moves it.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
@@ -391,10 +394,7 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
 
 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
-    """Convert a stored retry policy to a value for the `retry` option of `result.task`.
-
-    `result.task` can be enqueued again, so only a SAFE policy becomes a number, which declares it safe to repeat.
-    """
+    """`result.task` can be enqueued again, so only a SAFE policy becomes a number, which declares it safe to repeat."""
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
         return RetryPolicy.on_request(retry.get("max_attempts"), **backoff)
@@ -428,10 +428,7 @@ def _read_outcome(
 
 
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
-    """Return a copy of the task with the options that it was enqueued with.
-
-    `using()` would validate again, but a result must stay readable after its queue has left the settings.
-    """
+    """`using()` would validate again, but a result must stay readable after its queue has left the settings."""
     task_copy = copy_task(task)
     for name, value in options.items():
         # A task of another backend lacks Orbit's options. A key function is kept, because the copy can be enqueued with

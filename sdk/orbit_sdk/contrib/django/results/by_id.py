@@ -31,7 +31,10 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 
 
 def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None:
-    """Return the entry, or None if only Orbit can know the id. Another backend's or tenant's result does not exist."""
+    """Return the entry, or None if only Orbit can know the id.
+
+    Raises TaskResultDoesNotExist for an entry of another backend or tenant.
+    """
     if not isinstance(result_id, str) or not is_id(result_id):
         raise TaskResultDoesNotExist(result_id)
     if "CLIENT" in backend.options:  # Tests that pass a client may forbid database queries.
@@ -39,7 +42,7 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None
     entry = building.visible_entry(backend, result_id)
     if entry is None:
         return None
-    # Every backend accepts MAIN, which entries from before the column `destination` have, whichever alias wrote them.
+    # Every backend accepts MAIN, because entries that are older than the column `destination` all have that value.
     own_aliases = (MAIN, alias_in(destination_of(backend.alias)))
     if alias_in(entry.destination) not in own_aliases:
         raise TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")

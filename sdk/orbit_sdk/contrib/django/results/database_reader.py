@@ -1,7 +1,7 @@
 """Reads tasks straight from the tables of a derived database, so that a web process needs no running server.
 
-The API answers instead if the tables cannot be read, for lack of a privilege or a migration, or if they lack the task
-and may be the wrong ones. Only the database *on record* in `NodeDatabase` can say that a task does not exist.
+The API answers instead if the tables cannot be read, for lack of a privilege or a migration. A task that they lack
+counts as missing only if this is the database *on record*: the one that `NodeDatabase` names as the project's.
 """
 
 import logging

@@ -1,11 +1,12 @@
 """Finds the results that have a tag, in the outbox and in Orbit.
 
-Results are read newest first, in the order of acceptance. So waiting entries come first, and failed entries are placed
-among Orbit's tasks by their time.
+Results are *read* newest first, in the order in which Orbit accepted them. So waiting entries come first, and failed
+entries are placed among Orbit's tasks by their time.
 
-A page is then shown in the order of the `enqueue()` calls, also newest first. Suppose that A, B and C are enqueued, and
-C overtakes B in the outbox. A page of two is read as [B, C] and shown as [C, B], so the user asks for the page after B.
-Reading on from B would list C again, so the first page is read once more to find its end.
+Each page is then *shown* in the order of the `enqueue()` calls, also newest first. Suppose that A, B and C are
+enqueued, and C overtakes B in the outbox. A page of two is read as [B, C] and shown as [C, B], so the user asks for the
+page after B. Reading on from B would list C again, so the first pages are read once more, up to REREAD_RESULTS_MAX
+results, to find that page's end.
 """
 
 import heapq
@@ -73,10 +74,7 @@ def _read(
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEntry | None) -> Iterable[Listed]:
-    """List the waiting entries, followed by Orbit's tasks and the failed entries.
-
-    `last_entry` is the entry of the last result seen, if that has no task in Orbit.
-    """
+    """`last_entry` is the entry of the last result seen, if that has no task in Orbit."""
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
     if last_entry is not None and not is_waiting(last_entry):
@@ -143,8 +141,6 @@ def _one_or_several(given: object, name: str) -> list[Any]:
 
 
 class CallKey(NamedTuple):
-    """Sorts outbox entries in the order of their calls, oldest first."""
-
     created_at: datetime
     # The entries of one `enqueue_many()` have the same `created_at`, so these two break the tie.
     due_at: datetime
@@ -164,7 +160,7 @@ ReadAfter = Callable[[str | None, int], list[Listed]]
 def page_after(
     read_after: ReadAfter, before: str | None, before_key: CallKey | None, limit: int
 ) -> list[OrbitTaskResult]:
-    """Return the page after the result `before`. Pages with the same `limit` list each result once."""
+    """Pages with the same `limit` list each result once."""
     if before is None:
         sorted_page = _in_call_order(read_after(None, limit))
     else:
@@ -242,10 +238,7 @@ def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list
 
 
 def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
-    """Sort a page by the time of the calls, newest first.
-
-    A task without a call key borrows the newest key of the calls accepted before it, and so stays above them.
-    """
+    """A task without a call key borrows the newest key of the calls accepted before it, and so stays above them."""
     with_keys: deque[tuple[CallKey, Listed]] = deque()
     at_the_end: deque[Listed] = deque()
     newest_key = None

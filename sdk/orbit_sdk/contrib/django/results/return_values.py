@@ -12,9 +12,10 @@ from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 
 def storable(types: CallTypes, value: Any) -> Any:
-    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it."""
+    """Raises Fail, not retryable, if Orbit cannot store the value."""
     converted = normalized(types.stored_result(value))
-    # A Decimal is a valid JSON number and causes no wrapper, so readers would get a plain number without a mark.
+    # Readers convert a wrapped value back to its declared type. A Decimal is valid JSON and is not wrapped, so it needs
+    # a mark, or they would get a plain number.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
     # The report is built only to find out whether the value can be sent.

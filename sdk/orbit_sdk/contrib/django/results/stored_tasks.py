@@ -1,7 +1,8 @@
 """Opens the tables of a derived database, and builds the tasks and attempts of the HTTP API from their rows.
 
 A row becomes a *document*, which must equal the JSON object that the API would return. In SQL, `{orbit}` stands for the
-prefix of Orbit's tables, and `t` is the task.
+prefix of Orbit's tables, and `t` is the task. A `task_id` argument may also be a reference. `TagIndex` builds the
+searches by tag, as a union of *seeks*, which are ranges of an index.
 
 Whatever transaction the project has open, a read must see exactly what is committed, must leave no lock that would
 block a migration of Orbit, and must not break that transaction if it fails.
@@ -58,7 +59,7 @@ _TASK = f"""
     LEFT JOIN {{orbit}}orbit_resource_key k ON k.resource_ref = t.resource_ref
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
-# Finds the existing unique task that a call has joined.
+# A call of a `unique` task creates no task if an equal one is unfinished. This finds that task.
 _JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
 _STATE = "SELECT t.task_id, t.state, t.attempts, t.replayed_as, t.replayed_from, t.plan_id FROM {orbit}orbit_task t"
 _PROGRESS = """
@@ -121,7 +122,8 @@ class StoredTasks:
         return [_found_task(row, attempts_by_task[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
-        # `_matching_ids` ignores the search's own limit, and None means no limit.
+        # `_matching_ids` ignores the search's limit. `shared` has the debounced or unique tasks that lack the tag, but
+        # do the work of a call that has it.
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
             return None
@@ -265,7 +267,6 @@ class OrbitTables:
     prefix: str
 
     def rows(self, sql: str, *params: str) -> list[Row]:
-        """Run a query in which `{orbit}` precedes each table's name."""
         with self.connection.cursor() as cursor:
             cursor.execute(sql.format(orbit=self.prefix.replace("%", "%%")), params)
             names = [column[0] for column in cursor.description]

@@ -1,6 +1,6 @@
-"""Converts Orbit's failures into Django's `TaskError` objects (`compat.TaskError`), which need an exception class.
+"""Converts Orbit's failures into Django's `TaskError` objects, which need an exception class.
 
-The `error` of a LOST attempt explains why its worker never reported, and does not come from the task's code.
+An attempt is LOST if its worker never reported an outcome. Its `error` then says why, and is not from the task's code.
 """
 
 from collections.abc import Sequence

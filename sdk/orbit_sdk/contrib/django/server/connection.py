@@ -1,4 +1,12 @@
-"""Finds a project's credentials: in the backend's OPTIONS, the environment, or with DEBUG the development server."""
+"""Finds a project's credentials: in the backend's OPTIONS, the environment, or with DEBUG the development server.
+
+A backend *is configured* if OPTIONS or the environment name a server. These functions concern the development server:
+
+- `environment_names_development_node`: ORBIT_CREDENTIALS_FILE is the path of its credentials.
+- `uses_development_node`: the backend's tasks go to it, whichever process runs it.
+- `needs_development_node`: no other server is named, and no parent process has started it.
+- `is_development_node`: it wrote the credentials that were loaded.
+"""
 
 import os
 from collections.abc import Mapping
@@ -46,7 +54,7 @@ def uses_development_node(options: Mapping[str, Any]) -> bool:
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:
-    """Whether new entries get the development server's own destination in a shared outbox."""
+    """Whether new entries get a destination that only the development server takes (see `guards.py`)."""
     return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
 
 
@@ -64,10 +72,10 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 
 
 def needs_development_node(options: Mapping[str, Any]) -> bool:
-    """Return whether `manage.py orbit` must run the development server.
+    """This ignores DEBUG, because `manage.py orbit` checks that itself before it starts the server.
 
-    A shell that is set up for the `orbit` command names only the development server's credentials file. `manage.py
-    orbit` gives its own worker a URL too, so that the worker does not start a second server.
+    A shell that is set up for the `orbit` command names only the credentials file. `manage.py orbit` gives its own
+    worker a URL too, so that the worker does not start a second server.
     """
     if not is_configured(options):
         return True
@@ -105,10 +113,7 @@ def configured_credentials(node: NodeOptions) -> Credentials:
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Read the backend's credentials.
-
-    With NODE, the credentials name a server that is running now. Raises ConnectionLost if there is none.
-    """
+    """With NODE, the credentials name a server that is running now. Raises ConnectionLost if there is none."""
     node = node_options(options)
     if node is not None:
         return node.credentials(node_urls(node)[0])

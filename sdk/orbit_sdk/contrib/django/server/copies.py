@@ -1,6 +1,8 @@
 """Keeps a copy of the project's database from sending the original's outbox, or using its Orbit servers.
 
-The database stores a fingerprint of where it has been used. A copy carries the original's, which does not match.
+The database stores a *fingerprint* of where it has been used. A copy carries the original's, which does not match. Its
+`places` identify the database, `servers` the database servers, and `keys` the project's secret keys. A database is a
+copy if its place differs, or both its server and its key.
 """
 
 import hashlib
@@ -44,9 +46,10 @@ class ProjectGuard:
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
     def outbox_fingerprint(self) -> str:
-        """Return the fingerprint by which a server recognizes the outbox that belongs to a namespace.
+        """Return the fingerprint by which Orbit's server recognizes the outbox that belongs to a namespace.
 
-        It must still match after a failover, a change of the secret key, or a recreation of the tables.
+        It must still match after a failover, a change of the secret key, or a recreation of the tables. So it has no
+        servers, includes the earlier keys, and names the PostgreSQL schema.
         """
         current = self._current()
         row = self._rows().first()
@@ -56,7 +59,7 @@ class ProjectGuard:
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
     def objection(self) -> str:
-        """Return why no task may run on this database, or an empty string. This changes nothing."""
+        """Return why no task may run on this database, or an empty string."""
         return self.refusal() if self.is_copy() else ""
 
     def refusal(self) -> str:

@@ -1,7 +1,7 @@
 """Derives Orbit's database, and the server's ORBIT_DATABASE_URL, from the project's entry in DATABASES.
 
-Options that shape the project's sessions are dropped. Unknown ones are kept for the server to refuse, so that no
-security option is lost silently.
+Options that tune the project's own connections, such as the isolation level, are dropped. Unknown ones are kept for the
+server to refuse, so that no security option is lost silently.
 """
 
 import os

@@ -185,7 +185,7 @@ class DevelopmentNode:
             self._stack.callback(process.wait)
             self._stack.callback(process.terminate)
         if signals:
-            sys.exit(128 + signals[0])  # the usual exit status after a signal
+            sys.exit(128 + signals[0])
         return process.wait() == 0
 
     def _secret(self, name: str) -> str:
@@ -197,7 +197,7 @@ class DevelopmentNode:
 
 
 def _lock(file: IO[str], *, wait: bool) -> bool:
-    """Lock the file until it is closed or this process ends. Without `wait`, return False if another process has it."""
+    """Without `wait`, return False if another process has the lock. Closing the file releases it."""
     import fcntl  # Windows lacks it, and imports this module too.
 
     try:

@@ -2,6 +2,9 @@
 
 Each `manage.py orbit` keeps its embedded server's address in the table `NodeAddress`. The rows' times come from the
 database's clock, so the clocks of the machines need not agree.
+
+`NodeTransport` reads the addresses for every request, and a *following* transport caches them. `node_finder` serves a
+worker's connection, and `following_transport` its background jobs. Both return None if the URL is fixed.
 """
 
 import asyncio
@@ -78,7 +81,7 @@ def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
 
 
 def known_url(node: NodeOptions) -> str:
-    """Return an empty string if the database must be asked."""
+    """Return the URL that is known without a query, or an empty string."""
     return own_url(node) or node.url
 
 
@@ -89,7 +92,7 @@ def own_url(node: NodeOptions) -> str:
 
 
 class _Routes[TransportT]:
-    """Chooses the server and the token for a request, without I/O, for blocking and async transports."""
+    """Chooses the *route* of a request, its server and token. It does no I/O, so async transports use it too."""
 
     def __init__(self, node: NodeOptions, connect: Callable[[Credentials], TransportT]) -> None:
         self._node = node
@@ -214,8 +217,6 @@ class _RecentUrls:
 
 
 class _FollowingTransport(NodeTransport):
-    """A NodeTransport with cached URLs, which it reads again after a failure."""
-
     def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
         super().__init__(node)
         self._recent = recent
@@ -255,16 +256,13 @@ class _AsyncFollowingTransport:
 
 
 def _read_urls_in_worker(node: NodeOptions) -> list[str]:
-    """Return the URLs of the running servers.
-
-    Web processes must not call this, because it gives all later connections the worker's time limits.
-    """
+    """Web processes must not call this, because it gives all later connections the worker's time limits."""
     guard_new_connections(connections)
     return _read_in_thread(node)
 
 
 def _read_in_thread(node: NodeOptions) -> list[str]:
-    """Read the addresses in another thread, so that the caller keeps no connection."""
+    """Another thread reads, so that the caller keeps no connection."""
 
     def read() -> list[str]:
         try:
@@ -330,9 +328,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
 
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
-    """Renew or delete this server's row.
-
-    On SQLite, regular writes could make the project's transactions fail with "database is locked". So the heartbeat
+    """On SQLite, regular writes could make the project's transactions fail with "database is locked". So the heartbeat
     touches a file there, and the row gets a time far in the future.
     """
     own_row = _addresses().filter(**identity)

@@ -1,8 +1,9 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
 If a developer connects to the database of a real deployment, the development server must not run its tasks. Every other
-server leaves a *mark* there, which makes the outbox *shared*. The development server then takes only entries whose
-destination has the suffix DEVELOPMENT. A file in `.orbit` tells the developer's web processes to add it.
+server leaves a *mark* there, a `NodeDatabase` row or a stored fingerprint, which makes the outbox *shared*. The
+development server then takes only entries whose destination has the suffix DEVELOPMENT. The *marker file* in `.orbit`
+tells the developer's web processes to add it.
 """
 
 import logging
@@ -56,7 +57,8 @@ def admit_worker(guard: ProjectGuard) -> None:
         if objection:
             raise ConfigError(objection)
         if ProjectDatabase.objects.using(database.alias).exists():
-            # This call also updates the fingerprint. A relay usually does, but none runs if a server reads the outbox.
+            # This also updates the fingerprint. A relay usually does, but none runs if the server itself reads the
+            # outbox.
             guard.require_original()
     except OperationalError, InterfaceError:
         raise
@@ -146,10 +148,9 @@ class DevelopmentGuard(ProjectGuard):
             raise ConfigError(objection)
 
     def _marks(self) -> list[QuerySet[Model]]:
-        """Return queries for the marks that other servers have left.
+        """Backends that name their own servers have other destinations, so their marks do not count.
 
-        Backends that name their own servers have other destinations, so their marks do not count. The fingerprint does
-        not say who stored it, so it counts only if there is no such backend.
+        The fingerprint does not say who stored it, so it counts only if there is no such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]

@@ -2,6 +2,8 @@
 
 A second database would fire every schedule again, and would not know the tasks that wait in the first. Copies and
 restored backups can repeat work, so they are refused too. The project *adopts* the first database that it meets.
+
+A starting server gets `last_sent` and `outbox`, reports what it finds in its database, and waits for `admit`.
 """
 
 import logging
@@ -53,7 +55,10 @@ class DatabaseGuard:
 
     @own_statements()
     def last_sent(self) -> str | None:
-        """Return the id of a recently sent task. A database that does not know it may be a restored backup."""
+        """Return the id of a recently sent task. A database that does not know it may be a restored backup.
+
+        The development server's tasks are left out, because no other database can know them.
+        """
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
         sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias))
         sent = sent.order_by("-next_attempt_at", "-pk")  # An index has this order.
@@ -104,7 +109,7 @@ class DatabaseGuard:
         raise ConfigError(refusal)
 
     def is_current(self) -> bool:
-        """Stop the command if the project has moved to another database. An outage does not change the answer."""
+        """Stop the command, and return False, if the project has moved to another database. An outage is ignored."""
         admitted_id = self._admitted_id
         if admitted_id:
             try:
@@ -197,7 +202,7 @@ def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored:
 
 
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:
-    """Accept the database that was refused last, or the project's copy. A mistyped id raises ConfigError."""
+    """Accept the Orbit database that was refused last, or the project's copy. Any other id raises ConfigError."""
     project = project or ProjectGuard()
     try:
         is_confirmed = is_id(database_id) and (database_id == project.copy_id() or _switch(namespace, database_id))

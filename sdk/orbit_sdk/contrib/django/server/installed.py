@@ -1,4 +1,7 @@
-"""Builds the commands and the environment that run the server for NODE. As a Django project, it is never imported."""
+"""Builds the commands and the environment that run the server for NODE.
+
+The server is a Django project with its own settings, so it always runs in another process.
+"""
 
 import importlib.metadata
 import importlib.util
@@ -106,7 +109,6 @@ def local_url(node: NodeOptions, port: int) -> str:
 
 
 def published_host(node: NodeOptions) -> str:
-    """Return the host that other processes connect to."""
     if node.host not in _WILDCARD_ADDRESSES:
         return node.host
     name = socket.gethostname()
@@ -182,7 +184,6 @@ def inherited_environment() -> dict[str, str]:
 
 
 def isolated_environment() -> dict[str, str]:
-    """Return the environment for a server with its own virtual environment."""
     return {name: value for name, value in inherited_environment().items() if name not in _IMPORT_VARIABLES}
 
 

@@ -1,4 +1,4 @@
-"""Finds where the project's URLconf includes Orbit's admin site. Each such `include()` is a *mount*."""
+"""Finds where the project's URLconf includes Orbit's admin site."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -24,7 +24,7 @@ def has_project_login() -> bool:
 
 
 def mounted_path(alias: str | None) -> str | None:
-    """Return the path of the backend's site, such as `/orbit/`, or None. An `alias` of None means the main backend."""
+    """An `alias` of None means the main backend."""
     if not has_project_login():
         return None
     for mount in mounts():
@@ -41,7 +41,7 @@ def mounts() -> Iterator[Mount]:
     for namespace, alias in _mounts(get_resolver(get_urlconf()), "", None):
         try:
             yield Mount(reverse(f"{namespace}index"), namespace.removesuffix(":"), alias)
-        except NoReverseMatch:  # The path of the `include()` has parameters, so it is not fixed.
+        except NoReverseMatch:  # The path of the `include()` has parameters.
             continue
 
 

@@ -2,8 +2,8 @@
 
 Each process derives the server's secrets from the project's secret key, so no credential has to be distributed.
 
-None of Django's rules for hiding settings matches `DATABASE_URL`. A `Secret` in its place works with any exception
-reporter filter.
+Django's error reports hide settings by their names, and would show `DATABASE_URL`. So each secret is replaced with a
+`Secret`, a string whose `repr` hides it. That works with any exception reporter filter.
 """
 
 import hmac
@@ -102,7 +102,7 @@ class NodeOptions:
 
 def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     """Return None if NODE is not set. Errors show no secrets."""
-    hide_secrets(options)  # changes `options` in place
+    hide_secrets(options)
     node = options.get("NODE")
     if node is None:
         return None
@@ -114,7 +114,7 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     conflicting = [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]
     if conflicting:
         raise ConfigError(f"NODE cannot be combined with {' or '.join(conflicting)} in OPTIONS")
-    # An empty value usually comes from a missing variable. As an unset one, it would select another database.
+    # An empty value usually comes from a missing variable. Treating it as unset would select another database.
     deciding_key = next((key for key in ("DATABASE_URL", "URL") if key in node), None)
     if deciding_key and not _text(node, deciding_key):
         raise ConfigError(
@@ -293,7 +293,7 @@ def _hide_in_requests(secrets: list[Secret]) -> None:
 
 
 def hide_secrets(options: object) -> list[Secret]:
-    """Hide the secrets in a backend's OPTIONS, which may be invalid, and return them."""
+    """Replace the secrets in place, and return them. `options` may be invalid."""
     if not isinstance(options, MutableMapping):
         return []
     return [secret for name in ("NODE", "URL", "LOGIN_KEY") if name in options for secret in _hide(options, name)]

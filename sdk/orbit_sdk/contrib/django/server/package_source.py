@@ -38,15 +38,12 @@ LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
 
 
 class NoServerSource(Exception):
-    """The SDK's origin does not lead to the server. The message gives the reason."""
+    """The SDK's origin does not lead to the server."""
 
 
 @dataclass(frozen=True)
 class ServerSource:
-    """A location that pip can install the server from.
-
-    `url` has no password or token, and is empty for the package index.
-    """
+    """`url` has no password or token, and is empty for the package index."""
 
     url: str
     checkout: Path | None = None

@@ -119,8 +119,8 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # Tasks are still running although the worker has stopped. `process_exit` must report their end to the server,
-        # and stops it afterwards.
+        # The worker has stopped, but some tasks are still running. `process_exit` reports their outcomes to the server
+        # as the process exits, and only then stops the server.
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
@@ -290,9 +290,8 @@ class MigrationProgress:
         self._quiet_until = 0.0
 
     def follow(self, line: str) -> None:
-        """Take one line from the server, and report the current migration if that is due.
-
-        Pass the server's heartbeat lines too, because they trigger a report that was held back.
+        """Report the current migration, at most once in INTERVAL_SECONDS. A later heartbeat line triggers a delayed
+        report.
         """
         match line.split():
             case ["migrating", number, total, name]:

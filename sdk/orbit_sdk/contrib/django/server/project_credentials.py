@@ -23,10 +23,7 @@ def main_credentials() -> Credentials | None:
 
 
 def project_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Return the backend's credentials.
-
-    This makes no query or request, so it works during an import and in a coroutine.
-    """
+    """This makes no query or request, so it works during an import and in a coroutine."""
     node = node_options(options)
     if node is None:
         return find_credentials(options)

@@ -31,7 +31,7 @@ class HeartbeatFile:
                 self._path = folder / hashlib.sha256(name.encode()).hexdigest()[:32]
 
     def touch(self) -> bool:
-        """Record a heartbeat. Return False if the caller must record it in the row instead."""
+        """Return False if the caller must record the heartbeat in the row instead."""
         if self._path is None:
             return False
         try:
@@ -43,7 +43,6 @@ class HeartbeatFile:
         return True
 
     def age(self) -> float:
-        """Return the seconds since the latest heartbeat, or infinity if there is none."""
         if self._path is None:
             return math.inf
         try:

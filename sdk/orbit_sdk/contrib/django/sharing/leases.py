@@ -191,10 +191,7 @@ class Lease:
             self._rows.filter(job__in=unused_jobs).delete()
 
     def _select(self) -> _Row | None:
-        """Return the job's row, if it exists.
-
-        This is plain SQL, because standbys keep reading, and the ORM takes longer to build the query than to run it.
-        """
+        """Use plain SQL, because standbys keep reading, and the ORM takes longer to build the query than to run it."""
         connection = connections[self._rows.db]
         clock = _NOW.get(connection.vendor, "CURRENT_TIMESTAMP")
         statement = f"SELECT holder, renewed_at, wanted_at, {clock} FROM {JobLease._meta.db_table} WHERE job = %s"
@@ -241,7 +238,7 @@ class Lease:
         return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
-        """Write the row's holder and renewal time. Return False if the holder has changed since the last read."""
+        """Return False if the holder has changed since the last read."""
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
         # A holder that is alone does not renew, so the process that loses the lease here may well be alive. It is

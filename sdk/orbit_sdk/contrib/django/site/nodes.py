@@ -45,10 +45,7 @@ class Unavailable(Exception):
 
 
 def send(alias: str | None, login: Login, request: Request, headers: dict[str, str]) -> Reply:
-    """Sign the request, and return the first server's reply.
-
-    After a failure, the next server is tried, unless that could repeat a change.
-    """
+    """After a failure, the next server is tried, unless that could repeat a change."""
     nodes, keys = _nodes_and_keys(alias)
     headers = {**headers, "Accept-Encoding": "identity", "User-Agent": USER_AGENT, HEADER: sign(login, request, keys)}
     deadline = time.monotonic() + RESPONSE_SECONDS

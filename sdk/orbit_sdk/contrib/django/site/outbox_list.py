@@ -28,7 +28,6 @@ lazy from orbit_sdk.contrib.django.site.outbox_search import all_entries, exact_
 
 PART_SIZE = 5_000
 
-# The parameters of a request.
 STATE = "state__exact"
 BEFORE = "_before"  # The part ends before this ID.
 EVERYTHING = "_everything"
@@ -52,7 +51,7 @@ class Scope:
 
 
 class OutboxChangeList(ChangeList):
-    """Django's list, restricted to a scope. The template shows `notice` and `notice_links` above the list."""
+    """The template shows `notice` and `notice_links` above the list."""
 
     def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
         self._request = request
@@ -76,7 +75,7 @@ class OutboxChangeList(ChangeList):
         return entries.filter(self.scope.condition)
 
     def get_results(self, request: HttpRequest) -> None:
-        """Hide the link to all entries if nothing is filtered."""
+        """Hide Django's link to all entries if nothing is filtered."""
         super().get_results(request)
         if not self._term and not self.get_filters_params():
             self.full_result_count = self.result_count  # Django shows the link if these counts differ.
@@ -132,7 +131,8 @@ class OutboxChangeList(ChangeList):
             return Scope(Kind.WHOLE, Q())
         if self._exact_matches:
             matches = Q(pk__in=[entry.pk for entry in self._exact_matches])
-            # No index finds the other calls of a unique task, so Django's search looks among the neighboring entries.
+            # Several calls of a `unique` task can share its task ID, which has no index. Django's search looks for the
+            # others among the neighboring entries.
             return Scope(Kind.EXACT, matches | _near(self._matched_unique_calls))
         if len(states) == 1 and self._size_of(states[0]) <= PART_SIZE:
             return Scope(Kind.STATE, Q(state=states[0]))

@@ -67,10 +67,7 @@ def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
 
 
 def _by_time(task_id: str) -> list[OutboxEntry]:
-    """Find the task's entry by the time at which Orbit created the task.
-
-    An entry is usually sent soon after it becomes due, so read backwards by due time from the task's creation.
-    """
+    """An entry is usually sent soon after it becomes due, so read backwards by due time from the task's creation."""
     latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
     if not settings.USE_TZ:
         latest = timezone.make_naive(latest)

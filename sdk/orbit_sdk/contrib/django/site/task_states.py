@@ -38,12 +38,9 @@ class TaskStatus:
 
 
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """Yield the status of each task of these sent entries.
-
-    This can raise OrbitError after it has yielded some statuses.
-    """
+    """This can raise OrbitError after it has yielded some statuses."""
     backends = orbit_backends()
-    alias = alias_in(destination)  # It is empty for the main backend, which is the first.
+    alias = alias_in(destination)
     backend = backends.get(alias) if alias else next(iter(backends.values()), None)
     if alias and backend is None:
         raise ConfigError(f"{alias!r} is not an OrbitBackend in TASKS")
@@ -71,10 +68,7 @@ def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
 
 
 def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """Yield the statuses from the HTTP API.
-
-    The API cannot list tasks by ID. So this lists those of the entries' period, and fetches the others singly.
-    """
+    """The API cannot list tasks by ID. So this lists those of the entries' period, and fetches the others singly."""
     deadline = time.monotonic() + READ_SECONDS
     missing_ids = dict.fromkeys(entry.task_id for entry in entries)
     if len(missing_ids) > 1:

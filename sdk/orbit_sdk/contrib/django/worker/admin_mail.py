@@ -1,9 +1,9 @@
-"""Mails the project's ADMINS about unknown outcomes, dead letters and refusals.
+"""Mails the project's ADMINS about unknown outcomes, refusals and *dead letters*, failed tasks that need attention.
 
-The server decides when an alert is due, but only the project can send mail. The server gives each alert to the one
-worker that claims it, and offers it again unless that worker confirms it.
+The server decides when an *alert* is due, but only the project can send mail. The server gives each alert to the first
+worker that asks, and hands it out again unless that worker confirms that it was mailed.
 
-Like every alert, that about refusals has no arguments, keys or error messages.
+No alert contains arguments, keys or error messages.
 """
 
 import logging
@@ -48,7 +48,7 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """Claims due alerts from the server, mails them and confirms them. Each thread needs its own instance."""
+    """Each thread needs its own instance."""
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
         self.site_url = links.site_url(options, alias) or client.credentials.url
@@ -80,9 +80,8 @@ class AdminMail:
         return min(pause, PAUSE_SECONDS_MAX)
 
     def _send_refusals(self, refusals: Refusals) -> None:
-        """Mail a summary of the outbox's refusals, if the server says that one is due.
-
-        The server keeps no list of refusals, so the worker supplies this alert's text.
+        """The server keeps no list of refusals, so it only says whether the alert is due, and the worker supplies the
+        text.
         """
         if not refusals.has_entries:  # Only commands were refused, so there is no task to resend.
             advice, link = "The log of the relay has the details.", ""
@@ -109,10 +108,7 @@ class AdminMail:
         return alert.link
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
-        """Start to mail an alert, and wait up to WAIT_SECONDS.
-
-        A slower mail is confirmed at a later check.
-        """
+        """Start to mail an alert. One that takes longer than WAIT_SECONDS is confirmed at a later check."""
         # Advice about the project's settings does not apply to a command, or to the server's own URL.
         is_own_link = link.startswith(("/", self.site_url))
         link_advice = self._link_advice if is_own_link else ""

@@ -19,7 +19,8 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 SEND_SECONDS = 2.0
-# How far ahead `send` waits for postponed entries, and how long after the last one's due time it gives up.
+# A relay postpones an entry that it cannot send. This is how far ahead `send` waits for such entries, and how long
+# after the last one's due time it gives up.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
@@ -55,9 +56,10 @@ class BurstOutbox:
         return self._awaits_last_tries()
 
     def _awaits_last_tries(self) -> bool:
-        """Return whether a command is undelivered, or a postponed entry has yet to get its last try.
+        """Whether a command is undelivered, or a postponed entry has yet to get its last try.
 
-        An entry no longer counts once a further failure has postponed it beyond the time that the first call fixes.
+        The first call fixes `_last_try_at`. An entry that fails again is postponed beyond that time, and no longer
+        counts.
         """
         now = timezone.now()
         if self._last_try_at is None:
@@ -72,7 +74,6 @@ class BurstOutbox:
 
 
 def with_database[T](function: Callable[..., T], *args: object) -> T:
-    """Call a function with a time limit on its SQL statements."""
     guard_connections()
     try:
         with own_statements():

@@ -1,4 +1,7 @@
-"""Lets a Django task be a child. It bypasses the outbox, so the id of its result is Orbit's task id."""
+"""Lets a workflow submit a Django task as its child.
+
+A child goes straight to the server, without an outbox entry, so the id of its result is its task ID.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -17,7 +20,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 def _submission(
     task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """Build the submission of a child. A task with the default priority inherits its parent's."""
+    """A child with Django's default priority, 0, is submitted without one, and so inherits its parent's."""
     # Building a result converts the arguments as `enqueue()` does.
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
     submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)

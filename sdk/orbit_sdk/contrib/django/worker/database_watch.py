@@ -43,7 +43,8 @@ class DatabaseWatch:
                 self._worked_at = time.monotonic()
 
     def _await_recovery(self, stopping: threading.Event) -> None:
-        # Each limit has its own start time, or one refused login late in an outage would at once exceed its limit.
+        # A refused login and an outage each have their own start time. Otherwise one refused login late in an outage
+        # would at once exceed its shorter limit.
         began_at_by_limit: dict[float, float] = {}
         while True:
             problem = self._find_problem()

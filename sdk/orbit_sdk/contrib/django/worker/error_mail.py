@@ -1,7 +1,8 @@
 """Keeps Django from mailing ADMINS about each failed attempt. ADMINS get an alert if the task fails for good.
 
-After a final failure, the project's own handlers still mail the error, because the alert does not contain the
-exception. If the project has put a mail handler on the tasks' logger itself, none is muted.
+While `task_finished` is sent, a logging filter *mutes* the mail handlers. After a final failure, it mutes only Django's
+default handler, so that the project's own still mail the exception, which the alert lacks. If the project has put a
+mail handler on the tasks' logger itself, none is muted.
 """
 
 import logging

@@ -2,6 +2,8 @@
 
 The `TaskResult` is only for the signals' receivers, and predicts what Orbit will store. It stays RUNNING if the attempt
 does not decide the task, because it raised `Unknown` or lost its lease.
+
+A task's `reconcile` function runs inside the task's middleware too, which `_enter_attempt` applies for it.
 """
 
 import asyncio
@@ -196,7 +198,7 @@ def run_attempt(
             # A `retry_on` from DEFAULTS must not retry a call that has chosen `RetryPolicy.on_request()`.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
-        # Tell the worker the outcome before the signal's receivers run.
+        # Tell the worker the outcome first, so that it can report it even if the signal's receivers block.
         will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
         _record_exception(result, ctx, options, error, reported)
         _send_signal("task_finished", backend, result, ctx)  # Django's logging receiver reads the current exception.
@@ -320,7 +322,7 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
-    # A task with steps has recorded an outcome such as a failed child, so a retry would fail in the same way.
+    # A workflow's retry would replay its recorded steps, such as a failed child, and fail in the same way.
     retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
@@ -345,7 +347,7 @@ def _record_exception(
     report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
     will_retry = _will_retry(result, ctx, options, report)
     state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
-    # `reported is error` if the task raised one of the SDK's own exceptions. A project's exception keeps its class.
+    # `reported is error` if the task raised one of the SDK's own exceptions.
     error_class: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
         state, error_class = _STOPPED[ctx.cancel_reason]

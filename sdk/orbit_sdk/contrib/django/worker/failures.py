@@ -1,9 +1,10 @@
-"""Finds the failed calls of the tasks that have `on_failure`, both in Orbit and in the outbox.
+"""Finds the failed calls of the *watched* tasks, those that have `on_failure`, and enqueues their follow-up tasks.
 
-A refused entry can be canceled afterwards. That call has failed already, so its cancel is not followed.
+Orbit records an ending for a task that fails there. A call that Orbit refused has only its outbox entry. Such an entry
+can be canceled afterwards, and `is_refusal_reported` then prevents a second follow-up task.
 
-Failed entries are never deleted, so each watched task has a *position*: a time before which its failures are ignored.
-It stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
+Failed entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored. It
+stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
 late. So this process remembers which recent entries it has handled.
 """
 
@@ -40,7 +41,7 @@ _POSITION_IDS_FROM = 2**34
 
 
 class FailedTasks:
-    """Handles the failures of the backend `alias`. `watched` returns the names of the tasks that have `on_failure`."""
+    """`watched` returns the names of the watched tasks, and `follow` enqueues a follow-up task."""
 
     def __init__(
         self, client: OrbitClient, alias: str, watched: Callable[[], Collection[str]], follow: Callable[[Cause], bool]
@@ -71,7 +72,7 @@ class FailedTasks:
                 name = f"on_failure task of task {entries.reference_of(entry.key)}"
                 self._postponed.attempt(name, partial(self._follow_entry, entry))
                 count += 1
-            # Postponed follow-up tasks are lost in a crash, and their entries must then be found again.
+            # `_postponed` retries failed follow-ups from memory. After a crash, their entries must be found again.
             if not self._postponed:
                 self._entries.advance()
         return count
@@ -80,7 +81,8 @@ class FailedTasks:
         entry = _entry_of_canceled(cause)
         if entry is not None and entry.is_refusal_reported:
             return True
-        # A call that was in the outbox during a recovery gets no restore token. Only its entry shows that it is older.
+        # A call that was still in the outbox during a recovery looks new to Orbit, and gets no restore token. Only its
+        # entry shows that it is older.
         if entry is not None and cause.restore_token is None:
             cause = cause._replace(restore_token=self._restored.token_of(entry.request, entry.created_at))
         return self._follow(cause)
@@ -177,7 +179,7 @@ class FailedEntries:
         return position is not None and entry.updated_at >= project_time(position)
 
     def advance(self) -> None:
-        """Move the positions, once every yielded entry is followed up. Large steps keep the writes rare."""
+        """Move the positions forward, in large steps so that writes are rare."""
         new_position = self._searched_at - OVERLAP
         lagging_handlers = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]
         if lagging_handlers:

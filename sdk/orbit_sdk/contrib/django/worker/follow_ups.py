@@ -44,10 +44,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 
 
 class FollowUps:
-    """Follows up the tasks of the backend `alias`, and those of `apps`.
-
-    `names_with(option)` is called repeatedly, because the worker may import more tasks.
-    """
+    """`names_with(option)` is called repeatedly, because the worker may import more tasks."""
 
     def __init__(
         self,
@@ -70,7 +67,8 @@ class FollowUps:
         while not self._abilities():
             if stopping.wait(IDLE_SECONDS):
                 return
-        # Only processes with the same abilities share a lease, or old code could keep the job from new code.
+        # A process's *abilities* are the tasks that it can follow up. Only processes with the same abilities share a
+        # lease, or during a deploy old code could keep the job from new code.
         kind = f"on_settled:{destination_of(self._alias)}"
         with closing(Lease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
             poll(
@@ -99,10 +97,7 @@ class FollowUps:
 
 
 class FollowUpEnqueuer:
-    """Enqueues the follow-up tasks of the backend `alias`, and of `apps`.
-
-    Without `has_relay`, an entry might never leave the outbox, so only an App with `outbox=True` stores any there.
-    """
+    """Without `has_relay`, an entry might never be sent, so only an App with `outbox=True` uses the outbox."""
 
     def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:
         self._client = client
@@ -111,7 +106,7 @@ class FollowUpEnqueuer:
         self._has_relay = has_relay
 
     def follow(self, cause: Cause) -> bool:
-        """Return False if this code lacks the task that has ended."""
+        """Enqueue the follow-up task once. Return False if this process does not know the task that has ended."""
         if entries.find(entries.reference_of(cause.key)) is not None:
             return True
         with following(cause.key, cause.tags):

@@ -182,7 +182,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         super().__init__()
         make_missing_queues(self)
         self._backend = backend
-        # A child keeps its result from one attempt to the next.
+        # A child keeps its result between attempts.
         self._results = {root.id: root}
         self._root = root
         self._workflow_results: dict[str, ImmediateResult] = {}
@@ -212,7 +212,7 @@ class _ImmediateOrbit(SimulatedOrbit):
             update_result(result, status=building.STATUS[row.state])
 
     def run_until_idle(self) -> None:
-        """Run tasks and skip ahead over their sleeps, until each has ended or waits for a signal or for children."""
+        """Run tasks and skip their sleeps, until each has ended or waits for a signal or for children."""
         while True:
             self.run_pending(self._handlers)
             wake_times = [row.available_at for row in self.store.tasks.values() if _waits_only_for_time(row)]
@@ -276,7 +276,6 @@ class _Publisher(ChildPublisher):
 
 
 def _waits_only_for_time(row: TaskRow) -> bool:
-    # A wait for a signal is never skipped.
     wait = row.wait or {}
     if row.state is not TaskState.SCHEDULED or "signals" in wait:
         return False

@@ -43,7 +43,7 @@ def _enqueue_immediately(
 
 
 def _converted(normalize: Callable[[object], object], value: object) -> object:
-    """Convert the return value of a task that Django itself runs. Django does not say which task that is."""
+    """Convert a return value for ImmediateBackend, whose hook does not get the task. `_immediate_task` supplies it."""
     task = _immediate_task.get()
     if task is None:
         return normalize(value)

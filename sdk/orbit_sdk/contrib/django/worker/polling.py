@@ -56,7 +56,7 @@ def poll(
 
 
 def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
-    """Call `check` unless another process holds `lease`, and return the seconds to wait."""
+    """Call `check` unless this process is a *standby*: another one holds `lease`. Return the seconds to wait."""
     # A standby reads the lease every time, to see whether it is free.
     lease.refresh(at_once=lease.is_standby)
     if lease.is_standby:
@@ -64,7 +64,7 @@ def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float 
     try:
         pause = check()
     except Exception as error:
-        lease.record_failure(error)  # This lets another process take the job over.
+        lease.record_failure(error)
         raise
     lease.record_success()
     return pause

@@ -13,7 +13,7 @@ _log = logging.getLogger("orbit_sdk.tasks")
 
 
 def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """Create or update each queue, and report what changes. This is safe to repeat, and to run in several processes."""
+    """This is safe to repeat, and to run in several processes."""
     queue_by_name: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:

@@ -1,8 +1,8 @@
 """Deletes the completion records of tasks that can no longer run or be replayed.
 
-A record lacks its task's ID, so Orbit is asked for any older task of its queue and handler. If there is none, Orbit has
-deleted the task, which it keeps as long as any of its replays. Every backup from within the retention period shows the
-task as ended.
+A record lacks its task's ID, so Orbit is asked whether it has any task of the same queue and handler that is older than
+the record. If not, it has deleted the task, and so all its replays too. A restore cannot make it run again, because
+every backup from within the retention period shows it as ended.
 """
 
 import threading
@@ -28,7 +28,7 @@ from orbit_sdk.errors import NotFound, PermissionDenied
 
 CHECK_SECONDS = 600.0
 LEASE_SECONDS = 1.5 * CHECK_SECONDS
-REVISIT_SECONDS = 12 * 3600  # between two checks while old records must stay, because each check reads them all
+REVISIT_SECONDS = 12 * 3600  # the pause after a check that had to keep old records, because each check reads them all
 BATCH_SIZE = 500
 # After a restore, Orbit lacks the latest tasks until they are submitted again, so young records would look obsolete.
 AGE_MIN = timedelta(days=90)
@@ -62,7 +62,6 @@ class RecordPruner:
         return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
-        """Yield the size of each deleted batch."""
         for alias in filter(has_records, _written_databases()):
             old_records = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
             for queue_id, handler in old_records.values_list("queue_id", "handler").distinct():

@@ -13,10 +13,7 @@ from orbit_sdk.encoding.wire import Answer, get
 
 
 class RestoredEntries:
-    """Chooses restore tokens.
-
-    This asks Orbit about its last recovery only once, so use a new instance for each batch.
-    """
+    """It asks Orbit about the last recovery only once, so use a new instance for each batch."""
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client

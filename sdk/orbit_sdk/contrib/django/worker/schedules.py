@@ -1,4 +1,9 @@
-"""Collects the schedules of a Django project's tasks."""
+"""Collects the schedules of a Django project's tasks, for the job that keeps Orbit's schedules in step with the code.
+
+`find_schedules` returns those that are declared in the code. `_tasks` lists every task, because `set_schedule()` can
+give any of them a schedule. When a task's options change, `_run_of` rebuilds the submission of such a schedule from its
+stored arguments.
+"""
 
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -75,7 +80,7 @@ def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stor
 def _source(project: ProjectTasks) -> str:
     """Return the name that marks schedules in Orbit as this project's.
 
-    The default name uses only the top-level package, so that `shop.settings.web` and `.worker` are one project.
+    The default uses only the top-level package, so that `shop.settings.web` and `.worker` are one project.
     """
     package = (settings.SETTINGS_MODULE or "django").partition(".")[0]
     source = project.backend.options.get("SCHEDULE_SOURCE", f"{package}:{project.backend.alias}")

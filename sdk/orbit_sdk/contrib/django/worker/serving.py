@@ -41,10 +41,7 @@ T = TypeVar("T")
 
 
 class ProjectService:
-    """Builds the worker and the background jobs for the backend `alias`, and connects to its Orbit.
-
-    `warn` receives messages for the operator. Close `client` after use.
-    """
+    """`warn` receives messages for the operator. Close `client` after use."""
 
     def __init__(self, alias: str, warn: Callable[[str], None], libraries: list[TaskLibrary] | None = None) -> None:
         self._alias = alias
@@ -58,10 +55,7 @@ class ProjectService:
         make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
-        """Warn if the backend's POLICY option is not the namespace's policy.
-
-        The backend converts Django's priorities for that option, whichever policy the namespace has.
-        """
+        """The backend converts Django's priorities for its POLICY option, whichever policy the namespace has."""
         credentials, assumed = self.client.credentials, self._tasks.backend.policy
         if credentials.policy in (None, assumed):
             return
@@ -85,7 +79,7 @@ class ProjectService:
         """Return the jobs that need no worker. A supervisor runs them, so they continue while a worker is replaced."""
         jobs: list[Job] = [
             self._follow_ups(has_relay=has_relay).run,
-            # Each of these two threads needs its own `AdminMail`.
+            # One `AdminMail` is for unknown outcomes and one for failures, because threads cannot share one.
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
             DatabaseWatch(is_routine=has_relay).run,
@@ -101,12 +95,9 @@ class ProjectService:
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
-        """Return the `Burst` that ends the command once no work is left.
-
-        The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`.
-        """
+        """The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`."""
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
-        # `Burst` also does these between tasks.
+        # These bring a library's own records up to date. `Burst` also runs them between tasks.
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
         chores: list[Callable[[], object]] = [
             UnservedTasks(self.client, worker, self._alias).check_all,
@@ -143,9 +134,8 @@ class ProjectService:
     def create_worker(
         self, only_queues: Sequence[str], *, wait_seconds: float = math.inf, **options: Any
     ) -> ExtensibleWorker:
-        """Create a worker for `only_queues`, or for all queues if it is empty.
-
-        This waits up to `wait_seconds` for Orbit, because a worker needs the ids of its queues.
+        """Wait up to `wait_seconds` for Orbit, because a worker needs the ids of its queues. No `only_queues` means
+        all.
         """
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
 
@@ -169,7 +159,7 @@ class ProjectService:
         report_unlisted_limits(self.client, declared, self._warn)
 
     def watch_failures(self, *, wait_seconds: float) -> None:
-        """Call this before sending or running a task, because Orbit would not record an earlier failure."""
+        """Ask Orbit to record the failures of tasks with `on_failure`. Call this before any task is sent or run."""
         self._once_reachable(self._follow_ups().failures.watch, wait_seconds)
         release_pooled_connections()
 

@@ -1,6 +1,7 @@
 """Lets a step of a Django task return what the task itself can return, and the results of `enqueue()`.
 
-Only a reference to a result is recorded, because its arguments may be sensitive, and its state changes.
+Only the id, task and backend of such a result are recorded, because its arguments may be sensitive and its state
+changes.
 """
 
 from collections.abc import Mapping

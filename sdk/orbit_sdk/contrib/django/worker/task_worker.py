@@ -32,8 +32,6 @@ _failed_imports: set[str] = set()
 
 
 class ProjectTasks:
-    """Collects the Apps and the tasks of the backend `alias` from the installed apps' `tasks` modules."""
-
     def __init__(self, alias: str = "default", libraries: list[TaskLibrary] | None = None) -> None:
         self.backend = orbit_backend(alias)
         self.tasks = discover(alias)
@@ -41,7 +39,7 @@ class ProjectTasks:
         modules.update(task.func.__module__ for task in self.tasks.values())
         loaded_modules = [sys.modules[name] for name in modules if name in sys.modules]
         module_globals = [value for module in loaded_modules for value in vars(module).values()]
-        # Several modules may import one App, so the key `id` removes duplicates.
+        # Several modules may import one App.
         self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
         self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}  # by module path
@@ -75,7 +73,7 @@ class ProjectTasks:
         ]
 
     def _options_of(self, name: str, task: DjangoTask) -> TaskOptions:
-        """Return a task's options from a cache, because an idle worker asks for those of every task each second."""
+        """The options are cached, because an idle worker asks for those of every task each second."""
         if name not in self._options or self._options[name][0] is not task:
             self._options[name] = (task, options_of(task, self.backend))
         return self._options[name][1]
@@ -123,10 +121,7 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
 
 
 def project_task(row: rows.Task) -> DjangoTask | None:
-    """Return the Django task that `row` calls, or None.
-
-    Any client can submit any handler name, so a module is imported only if the project's own outbox names it.
-    """
+    """Any client can submit any handler name, so a module is imported only if the project's own outbox names it."""
     task = loaded_task(row.handler)
     if task is None and outbox_entry(row) is not None:
         try:

@@ -16,7 +16,7 @@ CHECK_SECONDS = 10.0
 
 
 class UnknownTasks:
-    """A job that logs each attempt that is UNKNOWN now, once per process."""
+    """Logs each UNKNOWN attempt once per process."""
 
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
@@ -47,10 +47,7 @@ class UnknownTasks:
         return CHECK_SECONDS
 
     def _import_module_of(self, task_id: str) -> None:
-        """Import the module that defines a task, if the task is the project's own.
-
-        The job that enqueues `on_settled` tasks is idle until some imported task has that option.
-        """
+        """The job that enqueues `on_settled` tasks is idle until some imported task has that option."""
         project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:

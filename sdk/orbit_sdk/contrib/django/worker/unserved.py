@@ -2,7 +2,7 @@
 
 If Orbit lists such an *unserved* handler, a job reads the READY tasks, the *backlog*, and examines a few of each
 unserved kind. It *adopts* a task that this project has enqueued: it registers the function, and reconnects to announce
-the queue. The outbox is the proof, because any client can submit any handler name.
+the queue. Any client can submit any handler name, so only an outbox entry proves that a task is the project's.
 """
 
 import logging
@@ -104,9 +104,8 @@ class UnservedTasks:
         self._adopt_active_library_queues()
 
     def _adopt_active_library_queues(self) -> None:
-        """Make the worker serve each queue in which a library has running or postponed tasks.
-
-        The backlog does not show such a queue if another process has taken its READY tasks.
+        """The backlog does not show a queue with running or postponed tasks if another process has taken its READY
+        ones.
         """
         for library in self._libraries.values():
             for queue_id in library.active_queue_ids(self._client):
@@ -166,8 +165,8 @@ class UnservedTasks:
         entry = outbox_entry(row)
         if entry is not None and not entry.task_id:
             return  # The relay has not stored the task's ID in the entry yet. A later pass examines the task again.
-        # Another client could copy the ID in the payload, so the entry must have been sent as this task, unless that is
-        # a replay.
+        # Another client could copy the ID in the payload, so the entry must name this very task. A replay has another
+        # ID than its entry, and counts too.
         is_enqueued = entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None)
         try:
             if is_enqueued or self._is_own_child(row):
@@ -224,9 +223,8 @@ class UnservedTasks:
         _log.warning(message, row.handler, queue)
 
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
-        """Return whether this worker's backend should run the task, among the aliases that share this Orbit.
-
-        A task normally belongs to its declared backend. If only others accept the queue, any of them may run it.
+        """Whether this worker's backend should run the task. Its declared backend does, unless only others accept the
+        queue.
         """
         accepting = []  # A backend that lists no queues accepts all.
         for alias, backend in orbit_backends().items():

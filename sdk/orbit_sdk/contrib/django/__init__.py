@@ -7,9 +7,12 @@
 
 The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with `backend.py`.
 
-- An outbox row's *destination* names the alias in TASKS whose relay sends it.
+- The *main* backend is "default", or else the first OrbitBackend in TASKS.
+- An outbox row's *destination* is the alias in TASKS whose relay sends it, or "" for the main backend.
 - The server of the option NODE is *embedded* if `manage.py orbit` runs it. Its database is *derived* if it lies beside
   the project's, and is reached with the same settings.
+- `own_statements()` puts a time limit on Orbit's own SQL, on connections that `guard_connections()` has prepared.
+- `in_memory.orbit` is the simulated server of a test's `orbit_in_memory()`, and otherwise None.
 """
 
 from typing import TYPE_CHECKING

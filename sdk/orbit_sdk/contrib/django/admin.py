@@ -67,7 +67,6 @@ TASK_STATES = {
 
 
 def _hides_arguments(request: str) -> bool:
-    """Whether the request is a Celery call whose arguments must not be shown."""
     try:
         return MESSAGE_MARK in request and hides_arguments(encode_text(outbox.decode_request(request).payload))
     except InvalidRequest:  # A damaged message cannot be checked, so its arguments count as hidden.
@@ -75,7 +74,6 @@ def _hides_arguments(request: str) -> bool:
 
 
 def _sharing_label(calls: int, may_be_more: bool) -> str:
-    """Return the note that says how many calls share a task, or "" if there is certainly only one."""
     if calls == 1:
         return gettext("May be shared") if may_be_more else ""
     count = f"{calls}+" if may_be_more else calls
@@ -118,7 +116,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     ) -> tuple[QuerySet[OutboxEntry], bool]:
         matches, may_have_duplicates = super().get_search_results(request, queryset, search_term)
         reference = search_term.strip().lower()
-        if is_id(reference):  # It may be a result ID, which is the reference of an entry's key.
+        if is_id(reference):  # A result ID is the reference of an entry's key.
             matches |= queryset & outbox.with_reference(reference)
         return matches, may_have_duplicates
 
@@ -142,7 +140,6 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return entry
 
     def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry], scope: outbox_list.Scope | None) -> None:
-        """Set `status`, `site_path` and the number of calls on the sent entries of a page, for the columns below."""
         if request.method != "GET":
             return
         sent = [entry for entry in entries if entry.task_id]
@@ -156,7 +153,6 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
             except OrbitError as error:
                 text = gettext("Some task states cannot be read from Orbit: %(error)s")
                 self.message_user(request, text % {"error": error}, messages.WARNING)
-            # The destination "" is the main backend.
             site_path = mounted_path(destination or None) if role_of(request) else None
             for entry in group:
                 vars(entry).update(status=statuses.get(entry.task_id), site_path=site_path)
@@ -164,18 +160,16 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     def _count_unique_calls(
         self, request: HttpRequest, entries: list[OutboxEntry], scope: outbox_list.Scope | None
     ) -> None:
-        """Set `calls` on each entry to the number of entries that have the same task.
-
-        Several calls of a `unique` task can share one task. `task_id` has no index, so only a part of a large outbox is
-        counted, and `may_have_more_calls` then says that the number may be too low.
+        """Several calls of a `unique` task can share one task. `task_id` has no index, so only a part of a large outbox
+        is counted, and `may_have_more_calls` then says that the number may be too low.
         """
         if not entries:
             return
-        nearby = outbox_list.range_for_shared_calls(entries, scope)  # the part to count; an empty Q means all
+        nearby = outbox_list.range_for_shared_calls(entries, scope)
         sharing = self.get_queryset(request).filter(nearby, task_id__in={entry.task_id for entry in entries}).order_by()
         calls = dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
-        # The count is complete if `nearby` is empty, and so selects the whole outbox. It is also complete if the list
-        # shows one state, because `nearby` then selects that whole state, and every entry with a task is SENT.
+        # An empty `nearby` selects the whole outbox. If the list shows one state, `nearby` selects that whole state,
+        # which is enough because every entry with a task is SENT.
         covers_whole_state = scope is not None and scope.kind is outbox_list.Kind.STATE
         is_complete = not nearby or covers_whole_state
         for entry in entries:
@@ -207,7 +201,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         status: TaskStatus | None = getattr(entry, "status", None)
         if status is None:
             text = self._task_link(entry, entry.task_id, gettext("Unavailable"))
-        elif status.state is None:  # usually because the task was pruned
+        elif status.state is None:
             text = gettext("Not in Orbit")
         else:
             text = self._task_link(entry, entry.task_id, str(TASK_STATES[status.state]))

@@ -12,22 +12,13 @@
         }
     }
 
-`enqueue` writes a row into the *outbox*, a table in the project's own database, inside whatever transaction is open;
-`manage.py orbit` sends it. If no server is configured, `manage.py orbit` starts a development server. With the option
-`NODE`, it starts the project's own production server.
+`enqueue` bypasses the outbox and submits the task at once, outside any transaction, if this package is not in
+INSTALLED_APPS or OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to retry a submission, 30
+by default).
 
-`enqueue` instead submits the task to Orbit at once, outside any transaction, if this package is not in INSTALLED_APPS
-or OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to retry a submission, 30 by default).
-
-Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN, which is not final),
-SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `result.metadata["orbit_state"]` has
-Orbit's own state.
-
-A namespace's *policy* says how it treats priorities. Under STRICT, a higher priority always goes first. Under AGED, a
-task that has waited long enough overtakes more urgent ones.
-
-The class is an entry point. `enqueueing.py` enqueues calls, `results/by_id.py` and `results/finding.py`
-read results, and `backend_checks.py` checks the settings.
+Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN, which is not final), SUCCESSFUL
+or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `result.metadata["orbit_state"]` has Orbit's own
+state.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -120,7 +111,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         if "CLIENT" in self.options:
             given: OrbitClient = self.options["CLIENT"]
             return given
-        return in_memory.orbit or self._own_client  # `in_memory.orbit` is set only inside a test's `orbit_in_memory()`.
+        return in_memory.orbit or self._own_client
 
     @cached_property
     def _own_client(self) -> OrbitClient:

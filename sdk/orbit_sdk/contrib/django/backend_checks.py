@@ -1,4 +1,4 @@
-"""Checks the settings of one `OrbitBackend`. The checks of the project's tasks are in `checks/project.py`."""
+"""Checks the settings of one `OrbitBackend`."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -51,7 +51,6 @@ def check_settings(backend: SendsToOrbit) -> Iterator[CheckMessage]:
 
 
 def check_client(backend: SendsToOrbit) -> Iterator[CheckMessage]:
-    """Warn if the backend cannot create its client. Makes no request."""
     try:
         node_options(backend.options)  # It is called only to validate NODE.
     except ConfigError:
@@ -64,7 +63,7 @@ def check_client(backend: SendsToOrbit) -> Iterator[CheckMessage]:
 
 
 def policy_name(options: Mapping[str, Any]) -> str:
-    """Return the POLICY option in upper case, or AGED if it is not set. The name may be invalid."""
+    """The returned name may be invalid."""
     return str(options.get("POLICY") or Policy.AGED).strip().upper()
 
 

@@ -1,8 +1,6 @@
 """Decides which relay sends an outbox entry when several `TASKS` aliases share the outbox table.
 
-Each entry has a *destination*, which names the alias whose relay sends it. The *main* alias is "default", or the first
-OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS name the same connection have the same
-destination.
+Aliases whose OPTIONS name the same server and namespace have the same destination: the first of those aliases.
 
 The layers below `backend.py` may not import it, so this module also gives them the project's backends, as
 `SendsToOrbit`.
@@ -65,7 +63,6 @@ class SendsToOrbit(ABC):
 
 
 def orbit_backends() -> dict[str, SendsToOrbit]:
-    """Return the project's OrbitBackends by alias, with the main one first."""
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
     backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}
     return {alias: backend for alias, backend in backends.items() if isinstance(backend, SendsToOrbit)}
@@ -77,7 +74,7 @@ def main_backend() -> SendsToOrbit | None:
 
 
 def destination_of(alias: str | None) -> str:
-    """Return the value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
+    """None means the main alias."""
     if alias is None:
         # Only a development server adds a suffix, and it runs only with DEBUG. Otherwise the backends need not be
         # loaded.
@@ -107,14 +104,14 @@ def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOr
 
 
 def policy_of(destination: str) -> Policy | None:
-    """Return the policy of the destination's namespace, if this process knows it. Makes no request."""
+    """Return the destination's policy, from its POLICY option or else its credentials. Makes no request."""
     backends, alias = orbit_backends(), alias_in(destination)
     backend = next(iter(backends.values()), None) if alias == MAIN else backends.get(alias)
     return None if backend is None else backend.known_policy()
 
 
 def main_policy() -> Policy | None:
-    """Return the main alias's policy: that in its credentials, or else its POLICY option. Makes no request."""
+    """Return the main alias's policy. Unlike `policy_of`, it prefers the credentials to POLICY. Makes no request."""
     main = next(iter(orbit_backends().values()), None)
     if main is None:
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy
@@ -126,7 +123,7 @@ def main_policy() -> Policy | None:
 
 
 def policy_in_settings() -> Policy | None:
-    """Return the main backend's POLICY option, if it is set. Unlike `policy_of`, this reads no credentials file."""
+    """Return the main backend's POLICY option, for a test's in-memory Orbit. This reads no credentials file."""
     if not apps.is_installed("orbit_sdk.contrib.django"):
         return None  # The project may have no tasks library, and use the name TASKS for something else.
     main = next(iter(orbit_backends().values()), None)
@@ -141,6 +138,5 @@ def _is_tasks_setting(value: object) -> bool:
 
 
 def _connection(options: dict[str, Any]) -> tuple[object, ...]:
-    """Return the options that decide which server and namespace a backend uses."""
     url, file = str(options.get("URL") or ""), str(options.get("CREDENTIALS_FILE") or "")
     return options.get("CLIENT"), options.get("NODE"), url, file

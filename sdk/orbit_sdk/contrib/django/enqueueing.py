@@ -1,4 +1,8 @@
-"""Enqueues the calls of a Django task, in the outbox or directly, for `OrbitBackend.enqueue` and `enqueue_many`."""
+"""Enqueues the calls of a Django task, in the outbox or directly, for `OrbitBackend.enqueue` and `enqueue_many`.
+
+Here, a call's *template* is its submission without the payload. Its key *is new* if it is random, so that no earlier
+call can have it. `masking` keeps sensitive arguments out of logs and errors.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -29,7 +33,8 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
     with masking([args, kwargs], when=bool(options.sensitive)), ExitStack() as stack:
         with as_invalid_task(task):
             scope = tenants.current_scope(backend.options)
-            # A worker's background job enqueues follow-up tasks, and no tenant is active there for the project's code.
+            # A follow-up task is enqueued by a worker's background job, where no tenant is active. Key functions and
+            # signal receivers are the project's code, and may need the tenant.
             if tenants.is_following() and (options.depends_on_arguments or signals.has_receivers("task_enqueued")):
                 stack.enter_context(tenant_activation.activated(backend.options, scope.tenant))
             calls = _Calls(backend, task, options, scope)
@@ -64,7 +69,6 @@ class _Calls:
         self.results: list[OrbitTaskResult] = []
 
     def add(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Check and build a call. Raises TypeError or ConfigError."""
         task = self._task
         as_given = encoded(task, Call(list(args), dict(kwargs), task.priority))
         result = building.result_of_call(task, "", as_given, self._backend.alias)
@@ -103,7 +107,8 @@ class _Calls:
             self._note_accepted(receipts)
 
     def _definition(self) -> Definition:
-        if all(call.is_new for call in self._outgoing):  # None of them can conflict.
+        # The definition serves only to compare a call with an earlier one of the same key.
+        if all(call.is_new for call in self._outgoing):
             return Definition()
         return submissions.definition_of(self._task, self._options)
 
@@ -115,7 +120,7 @@ class _Calls:
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
             if earlier is not None:
                 building.set_tags(result, tags_in(earlier.request))
-                building.read_refusal(result, earlier)  # The result is FAILED if that entry was refused or canceled.
+                building.read_refusal(result, earlier)
 
     def _note_accepted(self, receipts: Sequence[Accepted]) -> None:
         for result, call, accepted in zip(self.results, self._outgoing, receipts, strict=True):

@@ -2,11 +2,10 @@
 
 Pages are read-only. Every change is an *action*, usually on one object, its *target*.
 
-- An *operator* is the user, with their rights and tenants.
-- A *tenant* is an application with its namespaces. `Tenants` are the IDs of those that a user may see, or None for all.
+- An *operator* is the user, with their rights and tenants. `Tenants` are application IDs, or None for all.
+- A *project user* has signed in to a trusted Django project, which signs their requests. They have no account in Orbit.
 - A *panel* is the summary at the top of an object's page.
-- A *plan* submits a task on a schedule.
-- A *dead letter* is a failed task that has been neither replayed nor dismissed.
+- An *address* is a URL, and a *tone* is the color of a status.
 - The *theme* is django-unfold.
 """
 

@@ -1,7 +1,4 @@
-"""Identifies the operator, and restricts admin pages to the applications that they are assigned to.
-
-A *project user* has signed in to a trusted Django project, which signs their requests. They have no account in Orbit.
-"""
+"""Identifies the operator, and restricts admin pages to the applications that they are assigned to."""
 
 from dataclasses import dataclass
 from typing import Any, Final
@@ -21,7 +18,6 @@ _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 
 
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
-    """Returns the applications that the user is restricted to, or None for all."""
     user: object = request.user
     if isinstance(user, ProjectUser):
         return user.operator.application_ids
@@ -33,7 +29,7 @@ def application_ids(request: HttpRequest) -> frozenset[str] | None:
 
 
 def namespace_ids(request: HttpRequest) -> list[str]:
-    """Returns the ids of the namespaces that the user may see. A list, unlike a subquery, lets queries use an index."""
+    """Returns a list, because a subquery would keep queries from using an index."""
     found = filter_by_tenants(Namespace.objects.all(), "application_id", application_ids(request))
     return list(found.values_list("namespace_id", flat=True))
 

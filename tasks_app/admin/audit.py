@@ -89,7 +89,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Adds objects' names, and the actors and actions of users and commands, whose entries have their own index."""
+        """Also matches an object's name, and the actor or action of the entries that the index of actor kinds finds."""
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
         return [*super().indexed_conditions(request, term), by_people, *audit_references.about_named(request, term)]
 

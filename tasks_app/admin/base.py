@@ -70,7 +70,11 @@ def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
 
 
 class OrbitModelAdmin(SearchMixin, ModelAdmin):
-    """A read-only model admin that shows only the rows of the user's tenants."""
+    """A read-only model admin that shows only the rows of the user's tenants.
+
+    A subclass lists its `object_actions`, and overrides `routes` to add pages and `panel` to fill `panel_template`.
+    Exports and bulk actions use `change_list` and `matching`, which apply the request's filters without loading a page.
+    """
 
     list_per_page = 50
     show_full_result_count = False
@@ -166,11 +170,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return Scanned(all_rows, index=PRIMARY, has_other_tenants=application_ids(request) is not None)
 
     def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
-        """Lets a subclass choose the columns that a list's page loads. Exports and bulk actions do not call it."""
+        """Lets a subclass choose the columns of a list's page. Exports and bulk actions do not call it."""
         return rows
 
     def complete(self, rows: list[Any]) -> None:
-        """Lets a subclass add data from other tables to the rows of a list's page, after they are loaded."""
+        """Lets a subclass add data from other tables to the rows of a list's page."""
 
     def matching(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
         return self.change_list(request).batches(request, *columns, where=where)
@@ -282,7 +286,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return TemplateResponse(request, f"orbit/{template}", {**site, **heading, "title": title, **context})
 
     def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
-        """GET shows the confirmation form. POST performs the action, unless it only asks for a preview."""
         admin_action = next((candidate for candidate in self.object_actions if candidate.name == action), None)
         if admin_action is None:
             raise Http404
@@ -332,8 +335,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
         if outcome.secret is not None:
-            # The action has created a secret, such as a token. It appears only in this response, which browsers do not
-            # cache. A redirect would need a message, which Django stores in a cookie or the session.
+            # A new secret, such as a token, appears only in this response, which browsers do not cache. A redirect
+            # would need a message, which Django stores in a cookie or the session.
             file = None if outcome.document is None else _as_download(request, outcome.document)
             return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
         messages.add_message(

@@ -1,4 +1,4 @@
-"""Actions that create an object."""
+"""Actions that create an object. Their form is a `CreateForm`, and their target is None."""
 
 from collections.abc import Sequence
 from typing import Any, ClassVar
@@ -44,7 +44,7 @@ class CreatingAdmin(OrbitModelAdmin):
         if request.method == "POST":
             form = form_class(request.POST, request=request)
         else:
-            # A link must not set the inherited hidden fields: `key`, the idempotency key, and `seen`, a target's state.
+            # A link can prefill the form, but must not set its idempotency `key` or `seen`.
             initial = {name: value for name, value in request.GET.items() if name not in ("key", "seen")}
             form = form_class(initial=initial, request=request)
         if form.is_valid() and "preview" not in request.POST:

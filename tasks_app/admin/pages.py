@@ -39,7 +39,7 @@ class CredentialQueueAdmin(OrbitModelAdmin):
 class HeldFilter(filters.OnlyFilter):
     title = _("in use")
     parameter_name = "is_held"
-    condition = Q(held__gt=0)  # `held` is the number of the key's permits that tasks have.
+    condition = Q(held__gt=0)  # `held` counts the permits in use.
 
 
 @admin.register(models.ResourceKey)

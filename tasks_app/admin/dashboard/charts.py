@@ -1,4 +1,4 @@
-"""Builds the throughput and queue wait charts."""
+"""Builds the throughput and queue wait charts, which `charts.js` draws."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -25,7 +25,6 @@ COUNTS: Final = {
 WAITS: Final = {50: _("Wait p50"), 95: _("Wait p95")}
 COLUMNS: Final = (*COUNTS.values(), *WAITS.values())
 
-# The name, the chart type and the counted event of each series.
 _THROUGHPUT_SERIES: Final = (
     ("accepted", "line", EventType.ACCEPTED),
     ("succeeded", "bar", EventType.SUCCEEDED),

@@ -57,7 +57,7 @@ class ChecklistItem:
 
 
 def steps(request: HttpRequest) -> list[ChecklistItem]:
-    """Returns the steps for the user's tenants, or none if a task has already started or ended."""
+    """Returns no steps once a task of the user's tenants has started or ended."""
     operator = operator_of_request(request)
     if not request.user.has_perm("tasks_app.view_queue") or not is_new(operator):
         return []
@@ -148,7 +148,7 @@ def _belongs_to_project(namespace: Namespace) -> bool:
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
-    """Returns the objects of a queue with unfinished tasks, or else continues from the object that was added last."""
+    """Picks a queue with unfinished tasks, or else the object that was added last, with its owners."""
     application_ids = operator.application_ids
     application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", application_ids).first()
     namespace = filter_by_tenants(Namespace.objects.order_by("-pk"), "application_id", application_ids).first()
@@ -171,7 +171,8 @@ def is_new(operator: Operator) -> bool:
     queues = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
     unfinished_by_queue = {queue_id: count for queue_id, _namespace_id, count in queues}
     total = sum(unfinished_by_queue.values())
-    if max(len(unfinished_by_queue), total) > NEW_INSTALLATION_MAX:  # It is in use, so its tasks need not be searched.
+    # An installation of this size is in use, so its tasks need not be searched.
+    if max(len(unfinished_by_queue), total) > NEW_INSTALLATION_MAX:
         return False
     tasks = Task.objects.filter(queue_id__in=list(unfinished_by_queue))
     if tasks.filter(state__in=_PAST_WAITING).exists():

@@ -145,7 +145,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
 
 
 def _concerns(request: HttpRequest, tile: Tile) -> bool:
-    """Whether the user should know that a check is hidden. No role of a Django project may see the servers."""
+    """Whether to tell the user that they may not see this check. No project user can get the right to see nodes."""
     return not tile.is_optional and not (tile.name == "nodes" and isinstance(request.user, ProjectUser))
 
 
@@ -199,7 +199,7 @@ def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
 
 
 def cached_for_tenants[T](name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
-    """Caches `find(tenants)`. All results share one key, so that `clear_attention_cache` can remove them together."""
+    """Caches `find(tenants)`. All results share one key, so that they can be cleared together."""
     tenants = application_ids(request)
     # Each write restarts the expiry of the whole dictionary, so every result is stored with its own time.
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}

@@ -200,8 +200,6 @@ def _tasks_address(selection: Selection, **filters: str) -> str:
 
 @dataclass(frozen=True)
 class Count:
-    """A count, which is shown with a plus sign if the real number may be higher."""
-
     value: int = 0
     is_minimum: bool = False
 
@@ -234,7 +232,7 @@ def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tupl
     ages = [max(0, now_us - at) / MINUTE_US for at in times]
 
     def between(start: float, end: float) -> Count:
-        # If the list was cut off before the window's far end, some of the missing times may belong to this window.
+        # `times` has only the newest `AGED_MAX`. If they stop before the window's far end, the window may have more.
         may_have_more = len(ages) >= AGED_MAX and max(ages) < end
         return Count(sum(start <= age < end for age in ages), may_have_more)
 
@@ -255,7 +253,7 @@ def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> t
     reasons = []
     if is_stalled:
         reasons.append(str(_("Tasks are submitted, but none start.")))
-    if is_slower and before.waited_ms(95) is None:  # No task started, so there is nothing to compare with.
+    if is_slower and before.waited_ms(95) is None:  # No task started in the earlier window.
         reasons.append(_("Queue wait (p95) is %(wait)s.") % {"wait": wait_text(waited)})
     elif is_slower:
         reasons.append(str(_("Queue wait (p95) has more than doubled.")))

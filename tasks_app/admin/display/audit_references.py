@@ -54,7 +54,7 @@ def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Referen
 
 
 def about_named(request: HttpRequest, name: str) -> list[Q]:
-    """Matches the entries whose object `links` shows with this name. Large tables, such as of tasks, are not read."""
+    """Matches the entries about objects with this name. Large tables, such as that of tasks, are not read."""
     conditions = []
     for object_type in _TYPES.keys() - {"bulk", "task", "worker_session"}:
         model_name, name_lookup = _TYPES[object_type]

@@ -1,9 +1,7 @@
 """Shows a task in a list as a call, such as `send_receipt(order=4711)`.
 
 A Celery caller can hide a task's arguments by describing them in the message's headers `argsrepr` and `kwargsrepr`.
-Those descriptions are shown in that case, and also if the arguments are not JSON. Such a message is read whole.
-
-The marks of typed values are replaced with the values themselves, so the result need not be JSON.
+Those descriptions are shown in that case, and also if the arguments are not JSON.
 """
 
 import json
@@ -51,8 +49,8 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     # the payload is longer.
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
     is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))  # Every Celery handler has this version.
-    # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers.
-    # The sender adds SHOWN_MARK if nothing is hidden.
+    # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers. The
+    # sender adds the text SHOWN_MARK if nothing is hidden.
     is_plain = Q(payload__startswith='{"args":', payload__contains=SHOWN_MARK)
     of_celery = Case(When(is_plain, then=start), default="payload", output_field=TextField())
     return Case(
@@ -175,7 +173,7 @@ def _value(tokens: list[str]) -> str:
 
 
 def _readable(text: str) -> str:
-    """Decodes escaped letters, and escapes invisible characters, some of which would reorder the text around them."""
+    """Decodes escaped letters, and escapes invisible characters, which could reorder the text."""
     return _visible(_ESCAPES.sub(_decoded, text))
 
 

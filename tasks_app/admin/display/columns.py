@@ -53,7 +53,7 @@ class _UtcTime(datetime):
 
 
 def keep_last_day_in_utc(row: Model) -> None:
-    """Keeps templates from converting times that could overflow, such as that of a wait without a timeout."""
+    """Keeps templates from converting a row's times on `_LAST_DAY`."""
     for name, value in vars(row).items():
         if isinstance(value, datetime) and value >= _LAST_DAY:
             vars(row)[name] = _UtcTime.combine(value.date(), value.timetz())
@@ -88,7 +88,7 @@ def clipped(text: object) -> SafeString:
 
 
 def badge(tone: str, label: object) -> SafeString:
-    """Renders a status. `tone` is neutral, info, success, warning or danger."""
+    """`tone` is neutral, info, success, warning or danger."""
     return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
 
@@ -100,7 +100,7 @@ def two_lines(first: str | None, second: str | None) -> SafeString:
 
 
 def task_link(task_id: str | None, handler: str | None) -> str:
-    """Links to a task. `handler` is None if the task has been deleted."""
+    """`handler` is None if the task has been deleted."""
     if task_id is None or handler is None:
         return clipped(task_id)
     address = reverse("admin:tasks_app_task_change", args=[task_id])

@@ -48,7 +48,7 @@ _LISTS: Final = {
     ),
     "lifecycle_app": _("This list is used only by the lifecycle app, which manages storage nodes."),
 }
-# By the query string of a tab of the task list.
+# The keys are the query strings of the task list's tabs.
 _TASK_TABS: Final = {
     "state__exact=SCHEDULED": _("Tasks appear here while they wait for a set time, a retry, a signal or child tasks."),
     "question=retrying": _("Tasks appear here between a failed attempt and their next retry."),

@@ -21,7 +21,7 @@ _INDENT: Final = "  "
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """The beginning of a JSON document. `length` is that of the whole document, which is served at `address`."""
+    """`length` is that of the whole document, which is served at `address`."""
 
     text: str
     length: int

@@ -41,13 +41,14 @@ def operator_of_request(request: HttpRequest) -> Operator:
 class ActionForm(forms.Form):
     """The base class of an action's form. `target` is the object to act on, or None if the action creates one.
 
-    If `prepare` sets `self.caution`, the page shows that text as a warning.
+    `domain_fields` maps the fields of domain errors to those of the form. Each group in `side_by_side` shares a row,
+    and the `advanced` fields start collapsed. If `prepare` sets `self.caution`, the page shows that text as a warning.
     """
 
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
     domain_fields: ClassVar[Mapping[str, str]] = {}
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()
-    # Other groups of fields that describe one setting.
+    # Like those in `side_by_side`, these groups are kept whole when concurrent edits are merged.
     edited_together: ClassVar[tuple[tuple[str, ...], ...]] = ()
     advanced: ClassVar[tuple[str, ...]] = ()
     submit_label: ClassVar[StrOrPromise | None] = None
@@ -64,7 +65,7 @@ class ActionForm(forms.Form):
         self.prepare()
 
     def prepare(self) -> None:
-        """Lets a subclass adapt fields and initial values to `self.target`. The constructor calls it last."""
+        """Lets a subclass adapt fields and initial values to `self.target`."""
 
     def rows(self) -> list[list[forms.BoundField]]:
         return self._in_rows([bound for bound in self.visible_fields() if bound.name not in self.advanced])
@@ -83,7 +84,7 @@ class ActionForm(forms.Form):
         return list(rows.values())
 
     def add_domain_error(self, error: OrbitError) -> None:
-        # An error about several fields has one part for each. A part's first detail names its field.
+        # A part's first detail names its field.
         for part in error.parts or [error]:
             named = str(part.details[0].get("field", "")) if part.details else ""
             name = self.domain_fields.get(named, named)
@@ -110,7 +111,7 @@ Run = Callable[[Operator, Any, FormData], Outcome]
 
 @dataclass(frozen=True)
 class AdminAction:
-    """Something that an operator can do to an object, with a button and usually a confirmation page.
+    """An action's button and confirmation page.
 
     `effect` is the text that explains it. `seen(target)` returns the state that must not change while the form is open.
     """

@@ -36,7 +36,7 @@ _UNIT_NAMES: Final = {
 _MS_BY_NAME: Final = {name: ms for ms, names in _UNIT_NAMES.items() for name in names.split()}
 # A number and its unit. The number has at most two decimals, because many people write a thousand as 1.000.
 _PART: Final = r"([0-9]{1,15}(?:\.[0-9]{1,2})?)\s*([^\W\d]+)"
-# A plan's interval is displayed as "every 5 minutes".
+# "every" is allowed, because a plan's interval is displayed as "every 5 minutes".
 _DURATION: Final = re.compile(rf"(?:every|每)?\s*(?:{_PART}[,\s]*)+")
 
 
@@ -131,10 +131,7 @@ def reason(*, rows: int) -> forms.CharField:
 
 
 def queues_of(namespace_id: str, *, selected: Collection[str] = ()) -> Checkboxes:
-    """Returns checkboxes for the queues of a namespace.
-
-    A deleted queue is offered only if it is `selected`. Omitting it could empty the selection, which means all queues.
-    """
+    """Offers a deleted queue only if it is `selected`, because an emptied selection would mean all queues."""
     offered = Queue.objects.filter(Q(deleted_at=None) | Q(pk__in=selected), namespace_id=namespace_id)
     queues = offered.order_by("name").values_list("queue_id", "name")
     help_text = _("Select none to include all current and future queues of the namespace.")
@@ -158,12 +155,10 @@ def queue(request: HttpRequest) -> RowChoice:
 
 
 class RowChoice(forms.ModelChoiceField):
-    """A choice among rows, which rejects a malformed ID without a query."""
-
     widget = widgets.UnfoldAdminSelectWidget
 
     def to_python(self, value: Any) -> Any:
-        # MariaDB raises an error if an ID column is compared with text that is not ASCII.
+        # A malformed ID must not reach a query: MariaDB refuses to compare an ID with text that is not ASCII.
         if value and not is_id(value):
             raise forms.ValidationError(self.error_messages["invalid_choice"], code="invalid_choice")
         return super().to_python(value)

@@ -1,7 +1,7 @@
 """Merges an operator's edits with the changes that somebody else saved while the form was open.
 
-A submitted value whose digest is not in `shown` is the operator's edit, and such a current value is the other person's
-change. Of the three forms, `stale` is the one that was submitted, `current` has the object's present values, and
+A submitted value whose digest is not in `shown` is the operator's edit. A stored value whose digest is not there is the
+other person's change. Of the three forms, `stale` is the one that was submitted, `current` has the stored values, and
 `merged` has those with the operator's edits on top.
 """
 

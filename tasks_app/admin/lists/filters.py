@@ -1,4 +1,8 @@
-"""Base classes of list filters, and the filters that several lists share."""
+"""Base classes of list filters, and the filters that several lists share.
+
+A `ConditionFilter` is a drop-down list, a `NameFilter` is a text field, and an `OnlyFilter` has the single choice
+"Yes".
+"""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -53,7 +57,7 @@ def within_keys(request: HttpRequest, key_range: Q) -> Q:
 
 
 class ConditionFilter(PlainLabel, DropdownFilter):
-    """A drop-down list in which each value has a label and a condition. Repeated in a URL, it matches any value."""
+    """If its parameter is repeated in a URL, it matches any of the values."""
 
     # value -> (label, condition). A condition can be a function, if it reads the request or changes its `Scan`.
     options: dict[str, tuple[Any, Q | Callable[[HttpRequest], Q]]]
@@ -157,7 +161,7 @@ class HeldFilter(OnlyFilter):
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         if self.value():
-            mark_indexed(request)  # The list then searches all rows, and so has every hold that the dashboard counts.
+            mark_indexed(request)  # This prevents a scan, which could miss some of the holds that the dashboard counts.
         return super().queryset(request, queryset)
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -196,7 +200,7 @@ def annotate_now(rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def heartbeat_age(at: datetime, now_us: int, *, is_expected: bool) -> str:
-    """Describes a heartbeat's age, and says if the next is overdue. `is_expected` is False for a stopped process."""
+    """`is_expected` is False for a stopped process, whose heartbeat cannot be overdue."""
     at_us = min(from_datetime(at), now_us)
     age = relative_text(at_us, now_us)
     is_overdue = is_expected and now_us - at_us > SILENT_NODE_SECONDS * US_PER_SECOND

@@ -1,10 +1,11 @@
-"""Finds text in stored JSON, and tasks by the complete value of one of their arguments.
+r"""Finds text in stored JSON, and tasks by the complete value of one of their arguments.
 
 A user types `"city": "Köln"`, but the database may have `"city":"K\u00f6ln"`. So a search tries each spelling of the
 text, and also compares both sides without their whitespace.
 
 Payloads are stored as text, and the engines' JSON functions each refuse some valid documents. So the search for an
-argument is a regular expression, in the syntax that all engines share.
+argument is a regular expression, in the syntax that all engines share. `_balanced` matches JSON text that closes
+whatever it opens.
 """
 
 import json
@@ -79,9 +80,8 @@ def json_contains(field: str, text: str) -> Q:
 
 
 def payload_contains(text: str) -> Q:
-    """Matches the tasks whose payload contains `text`. Of a hidden Celery message, only the headers are searched."""
-    # `chord_unlock` is excluded, because in the form that 1.6.0 stored, its headers quote the arguments of the chord's
-    # body, which may be hidden.
+    """Of a hidden Celery message, only the headers are searched."""
+    # In a `chord_unlock` task that Orbit 1.6.0 stored, the headers quote another task's arguments, which may be hidden.
     in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')
     return json_contains("payload", text) & (HAS_SHOWN_PAYLOAD | Q(in_headers, is_sensitive=None))
 
@@ -178,7 +178,7 @@ def _literals(search_value: str) -> list[str]:
 
 
 def _value_pattern(literals: list[str]) -> str:
-    """Matches any of the literals, also after `_TYPE_MARK`, in Celery's `{"hex": …}`, or with a decimal's `E-0`."""
+    """Matches any of the literals, also as Orbit or Celery writes a typed value, such as a UUID or a decimal."""
     return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 
 

@@ -45,13 +45,13 @@ RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or 
 
 
 class Candidates(Protocol):
-    """Supplies keys that include every match, such as those of the tasks with one tag, so that a list need not scan."""
+    """Supplies keys that include every match, such as those of a tag's tasks, so that a list need not scan."""
 
     def after(self, cursor: Any, ascending: bool, count: int) -> list[Any]:
         """Returns the next keys in that order. Without a cursor, it returns the first ones."""
 
     def in_states(self, states: Collection[Any]) -> Q:
-        """Returns a condition that speeds up a query for all matches in these task states, as a bulk action makes."""
+        """Returns a condition that speeds up a bulk action's query for all matches in these task states."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Scan:
     # `search_in_range`. Each window applies it to `unsearched`, which are the filtered rows without the search.
     unsearched: QuerySet[Any] | None = None
     search_in_range: RangeCondition | None = None
-    # The search modes that can find old rows without a scan, each with its own advice and matches.
+    # For each search mode that can find old rows without scanning all newer ones: its own `Scan` and its matches.
     shortcuts: list[tuple[Scan, QuerySet[Any]]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)
@@ -106,11 +106,7 @@ class KeysetPaginator(InfinitePaginator):
 
 
 class KeysetChangeList(ChangeList):
-    """A change list that pages by key.
-
-    Each `…_address` is the query string of a link, or None. `scanned_rows` is set only if the scan reached its limit
-    before the page was full.
-    """
+    """A change list that pages by key. Each `…_address` is the query string of a link, or None."""
 
     first_address: str | None = None
     next_address: str | None = None
@@ -128,7 +124,6 @@ class KeysetChangeList(ChangeList):
         return filter_params
 
     def get_filters(self, request: HttpRequest) -> Any:
-        """Builds the filters as Django does, but refuses field lookups that could cause a database error."""
         filters = super().get_filters(request)
         _specs, _has_filters, field_lookups, *_rest = filters
         for lookup, values in field_lookups.items():
@@ -137,8 +132,8 @@ class KeysetChangeList(ChangeList):
         return filters
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        # Filter and search links start at the first page again.
-        # The search form copies these parameters too, and a new term must not inherit the mode of the last one.
+        # Filter and search links start at the first page again, and a new search term must not inherit the last one's
+        # mode.
         self._chosen_mode = request.GET.get(SEARCH_MODE)
         for name in (AFTER, BEFORE, SEARCH_MODE):
             self.params.pop(name, None)
@@ -237,8 +232,7 @@ class KeysetChangeList(ChangeList):
 
     def _read_page(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> _Page:
         size, key = self.list_per_page, self.model_admin.keyset
-        # Usually all candidates match, so the first try takes only one more than a page. Without candidates, `_window`
-        # ignores the count.
+        # Usually all candidates match, so the first try takes only one more than a page.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidate_count in candidate_counts:
             matches, boundary = self._window(request, self.scan, self.queryset, cursor, candidate_count, ascending)
@@ -250,7 +244,8 @@ class KeysetChangeList(ChangeList):
         return _Page(rows, resume_at=boundary, scanned_rows=candidate_count or SCANNED_ROWS_MAX)
 
     def _read_ahead(self, request: HttpRequest, boundary: Any, room: int) -> list[Any]:
-        """Returns the next rows beyond the first page's scan that the search's shortcuts find.
+        """Returns the matches that the shortcuts find beyond the first page's scan, and links their modes in
+        `early_modes`.
 
         Otherwise the task with a given key could be many empty pages away. Later pages repeat these rows.
         """

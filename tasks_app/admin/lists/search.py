@@ -1,6 +1,7 @@
-"""Searches admin lists. A search is a condition on all rows, so it never drops matches.
+"""Searches admin lists. Each search mode returns a `Match`, which `_advise` copies into the list's `Scan`.
 
-If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise the list scans.
+If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise it is *broad*, and
+the list scans. Either way, no match is dropped.
 """
 
 from collections.abc import Callable, Sequence
@@ -176,7 +177,7 @@ def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
 
 
 def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
-    """Returns the lowest and highest primary key, so that a scan starts at a match. None if there are too many rows."""
+    """Returns the lowest and highest primary key, or None if there are too many rows."""
     limited = rows.order_by().only("pk")[: SPAN_ROWS_MAX + 1]
     totals = limited.aggregate(count=Count("pk"), lowest=Min("pk"), highest=Max("pk"))
     return (totals["lowest"], totals["highest"]) if 0 < totals["count"] <= SPAN_ROWS_MAX else None

@@ -1,6 +1,5 @@
 """Admin pages of plans.
 
-A *plan* submits a task on a schedule, which is a cron expression or a fixed interval. Its *rules* say what happens if
-an earlier run is unfinished (`overlap`), and if runs were missed (`misfire`). An edit stores and activates a new
-*version* of its definition. Each scheduled time leaves a *firing*, which the pages call a run.
+A plan's schedule is a cron expression or a fixed interval. Its *rules* say what happens if an earlier run is unfinished
+(`overlap`), and if runs were missed (`misfire`). An edit stores and activates a new *version* of its definition.
 """

@@ -166,7 +166,7 @@ class PlanAdmin(CreatingAdmin):
         return [*super().routes(), ("preview/", self.preview_view, "tasks_app_plan_preview")]
 
     def preview_view(self, request: HttpRequest) -> HttpResponse:
-        """Renders the next times of the schedule in the query string. The form fetches this as the operator types."""
+        """The form fetches this as the operator types."""
         self.authorize(request, Right.EDIT_PLAN)
         plan_id = request.GET.get("plan", "")
         plan = self.get_object(request, plan_id) if is_id(plan_id) else None

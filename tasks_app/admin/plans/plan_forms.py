@@ -194,8 +194,6 @@ class AddPlanForm(PlanForm, CreateForm):
 
 
 class EditPlanForm(PlanForm):
-    """Starts with the active definition. Without the right to read payloads, it leaves out `_PAYLOAD_FIELDS`."""
-
     def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
         self.request = request
         super().__init__(*args, **kwargs)
@@ -240,7 +238,7 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         if data == before:
             return current
         if data["unique_key"] == before["unique_key"]:
-            # A key that was derived from the old payload would stand for other work, so editing the payload drops it.
+            # The unique key may be derived from the old payload, so editing the payload drops it.
             data = {**data, "unique_key": unique_key_after_edit(data["unique_key"], before["payload"], data["payload"])}
     task = _task_of(data, current)
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}

@@ -2,13 +2,12 @@
 
 An action on one task calls the domain with the principal that `allowed` returns after checking the operator's right and
 tenant. `guarded` adds the revision that the form showed, so that the domain refuses a task that has changed.
+`AdminAction` and the package `forms` explain the declarations.
 
 An action on many must affect only the tasks that the operator has reviewed. So its confirmation page signs a
 *selection* into the form, and the POST stores a *bulk operation*, which the servers then run.
 
 - To *resolve* an UNKNOWN task is to decide its outcome. The domain calls this reconciliation.
-- An *open* step began and was interrupted, so it may or may not have taken effect.
 - A task's `steps` goes from NONE through SIGNALS and RECORDED to OPEN. Below RECORDED, no step has completed.
 - A *delayed* task is scheduled for later and has never started, unlike one that waits for a retry.
-- A *flow* is the task that stands for a chain, a group or a chord. Its children are always canceled with it.
 """

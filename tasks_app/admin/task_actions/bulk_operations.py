@@ -38,7 +38,7 @@ TITLES: Final = {
     BulkVerb.RUN_NOW: _("Run tasks now"),
 }
 DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "RETRY": _("Run again")}
-# These calls put reasons that `bulk` stores in English into the catalog of translations.
+# `bulk` stores these reasons in English. The calls mark them for translation.
 gettext_noop("the task had already finished")
 gettext_noop("somebody dismissed or changed the task after it was selected")
 gettext_noop("the task was resolved or changed after it was selected")
@@ -46,7 +46,8 @@ gettext_noop("the task was resolved or changed after it was selected")
 
 @admin.register(BulkOperation)
 class BulkOperationAdmin(OrbitModelAdmin):
-    tenant_path = NO_TENANT  # an operation can span tenants; see `get_queryset`
+    # An operation can span tenants, so a restricted operator sees their own, and those of their projects' users.
+    tenant_path = NO_TENANT
     list_display = (
         "shown_action",
         "shown_status",

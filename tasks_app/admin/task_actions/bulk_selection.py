@@ -1,7 +1,8 @@
 """The confirmation page for replaying, dismissing, canceling or running all tasks that match the task list's filters.
 
-A *small* selection lists each task's ID and revision. A *large* one has only the list's query string, and the time at
-which the page was rendered.
+A *small* selection lists each task's ID and revision. A *large* one has more than `FORM_TASKS_MAX` tasks, so it has
+only the list's query string and the time at which the page was rendered. "Run now" has two pages, of which one includes
+the delayed tasks.
 """
 
 import uuid
@@ -209,9 +210,7 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _eligible(
         self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb, *, with_delayed: bool = False
     ) -> QuerySet[Task]:
-        """Filters by namespace or queue in each case, so that the query can use an index that begins with that
-        column.
-        """
+        """Returns the tasks that `verb` applies to. It names namespaces or queues, with which the indexes begin."""
         action = _ACTIONS[verb]
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
@@ -309,7 +308,7 @@ def _store_operation(
 def _store_cancel_by_filter(
     request: HttpRequest, selection: Selection, form: BulkForm, revisions: dict[str, int], left_out: int
 ) -> str | None:
-    """Stores a cancel of the selected tasks, and a standing cancel for the matching calls that are still in outboxes.
+    """Stores a cancel of the selected tasks, and a standing cancel with the same filters.
 
     Follow-up tasks of canceled tasks are left out, because a repeated cancel would otherwise stop the reaction to the
     first one.
@@ -351,7 +350,7 @@ def read_selected(
 
 
 def _salt(request: HttpRequest) -> str:
-    # The page that includes delayed tasks has its own salt, so that a form that left them out cannot confirm them.
+    # A form that left out the delayed tasks must not be able to confirm them.
     return f"{SALT}.delayed" if includes_delayed(request) else SALT
 
 
@@ -360,10 +359,9 @@ def _queue_ids(request: HttpRequest) -> list[str]:
 
 
 def _without_risks(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any, ...]], int, int]:
-    """Removes `_RISK_COLUMNS` from the end of each group's key, and counts the tasks that are risky to replay.
+    """Merges the groups that differ only in `_RISK_COLUMNS`, and counts the tasks that are risky to replay.
 
-    Returns the merged groups, the number of tasks with an interrupted step, and the number of tasks that have run
-    although they are not safe to retry.
+    The two counts are of tasks with an open step, and of tasks that have run although they are not safe to retry.
     """
     groups: Counter[tuple[Any, ...]] = Counter()
     interrupted = unsafe = 0

@@ -41,7 +41,7 @@ def covers_outboxes(request: HttpRequest) -> bool:
 def standing_cancel_of(
     request: HttpRequest, *, before: int, actor: Actor, reason: str
 ) -> tuple[list[str], StandingCancel]:
-    """Returns the namespaces and the standing cancel for the task list's filters. Check `covers_outboxes` first."""
+    """Returns the namespaces and the standing cancel for the list's filters. Check `covers_outboxes` first."""
     values_by_filter = _filters(request)
     chosen_namespaces = values_by_filter.pop("namespace__namespace_id__exact", None)
     queue_ids = values_by_filter.pop("queue__queue_id__exact", None)

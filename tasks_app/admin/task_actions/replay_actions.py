@@ -1,7 +1,8 @@
 """Actions for a task that ended without success, and their forms: run it again as a new task, or dismiss it.
 
-A replay normally inherits the original's completed steps and received signals (its `Records`). Starting over repeats
-even the once-only steps, such as a payment, so it needs a confirmation.
+A replay normally inherits the original's completed steps and received signals (its `Records`). A step is *repeatable*,
+or *once-only* like a payment. Starting over repeats both kinds, so it needs a confirmation. "Retry" is a replay with
+one click, which is delayed so that "Undo" can cancel it.
 """
 
 from collections.abc import Sequence
@@ -245,7 +246,8 @@ class EditAndReplayForm(ReplayForm):
         elif payload is None or self._format is None or _call_format(payload) == self._format:
             del self.fields["other_format"]
         elif not self.cleaned_data.get("other_format"):
-            # Not a strict rule: a payload can resemble a call by chance, and the format may be what was wrong.
+            # The operator can override this with `other_format`, which is shown only here: a payload can resemble a
+            # call by chance, and the format may be what was wrong.
             message = _(
                 "Keep an object with the members %(names)s, where args is a list and kwargs is an object. "
                 "To use another format, confirm it below."
@@ -320,7 +322,7 @@ class CorrectSignalForm(ReasonForm):
             self.fields["steps"].help_text = note % {"names": _names(affected)}
 
     def clean(self) -> dict[str, Any]:
-        """Validates the payload. None makes the new task wait for the signal."""
+        """A payload of None makes the new task wait for the signal."""
         data = self.cleaned_data
         if data.get("correction") == Correction.WAIT_AGAIN:
             self.errors.pop("payload", None)
@@ -332,7 +334,7 @@ class CorrectSignalForm(ReasonForm):
         return data
 
 
-# These two are not added with the decorator, because they are of a subclass of `AdminAction`.
+# The decorator cannot add a subclass of `AdminAction`.
 ACTIONS += [
     EditingReplay(
         "edit-and-replay",

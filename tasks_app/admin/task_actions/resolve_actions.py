@@ -1,8 +1,7 @@
 """The actions that resolve an UNKNOWN task or its open step, and that correct a step result entered there.
 
-One Resolve form asks about the whole task, and the other about an open step.
-
-Orbit does not know what a step's function returns, so it takes a result of the same step in another task as an example.
+Orbit does not know what a step's function returns, so it checks an entered result against an *example*: a result of the
+same step in another task.
 """
 
 import json

@@ -46,8 +46,8 @@ SALT: Final = "orbit.admin.resolve"
 class Selection(NamedTuple):
     user: str
     key: str
-    waiting: dict[str, int]  # the tasks that wait for an operator's decision
-    automatic: dict[str, int]  # the tasks whose outcome Orbit is still asking workers about
+    waiting: dict[str, int]  # the revisions of the tasks that wait for an operator, by task ID
+    automatic: dict[str, int]  # likewise for the tasks that Orbit is still asking workers about
     left_out: int
 
 

@@ -179,7 +179,7 @@ def _request(data: FormData) -> SubmitRequest:
     retry = NEVER
     if data["retry"] != RetryMode.NEVER:
         retry = RetryPolicy.safe(max_attempts=data["max_attempts"] or limits.RETRY_ATTEMPTS_DEFAULT)
-        # ON_REQUEST uses the same default backoff as SAFE, so only the mode is replaced.
+        # ON_REQUEST has the same default backoff as SAFE.
         retry = replace(retry, mode=data["retry"])
     debounce = None
     if data["debounce_key"]:

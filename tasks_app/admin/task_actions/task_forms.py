@@ -43,7 +43,7 @@ class BoundedJson(fields.Json):
         self._stored: str | None = None
 
     def edit(self, stored: str, *, shown: str | None = None) -> str:
-        """Remembers the stored document, and returns the initial text, indented unless that exceeds the size limit."""
+        """Remembers the stored document, and returns the initial text, indented if that fits the size limit."""
         self._stored = stored
         text = stored if shown is None else shown
         indented = pretty_print(text)
@@ -92,7 +92,7 @@ def check_priority(priority: int | None, namespace: Namespace) -> None:
 
 
 def lacks_celery_message(handler_version: str | None, payload: str | None) -> bool:
-    """A Celery worker would fail such a task with INVALID_PAYLOAD. A message copied from another task does run."""
+    """Whether a Celery handler would get a payload that is not a Celery message, and fail with INVALID_PAYLOAD."""
     if handler_version != celery_calls.VERSION:
         return False
     # Integers are read as floats, because Python refuses to parse an integer with very many digits.
@@ -127,7 +127,6 @@ def seen_corrections(data: FormData) -> int:
 
 
 def guarded(operator: Operator, data: FormData) -> dict[str, Any]:
-    """Returns the `actor` argument of a domain function, and the `revision` that it checks on the locked row."""
     return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
 
 

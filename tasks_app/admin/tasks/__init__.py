@@ -9,7 +9,7 @@
   ended it.
 - An *incident* is a group of UNKNOWN tasks with one cause, such as a lost worker.
 - The list's parameter `question` is its "Condition" filter, whose value "held" means running or reserved.
+- A *scan* reads a limited number of rows for each page of a list, and the request's `Scan` says which. Each *mode* of a
+  search is one meaning of its term. The package `lists` has the details.
 - A page that is rendered with `opts=None` has `content_title` in its header, instead of "Tasks".
-
-The package `lists` explains scans and search modes, and `task_actions` resolving and open steps.
 """

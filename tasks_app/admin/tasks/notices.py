@@ -57,8 +57,8 @@ class InquiryNotice(NamedTuple):
 
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
-    # An inquiry without `due_at` is over. It is still shown if Orbit has asked and left the outcome to an operator,
-    # unless it followed a restore from a backup.
+    # An inquiry without `due_at` is over. It is still shown if it left the outcome to an operator, except after a
+    # restore.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:

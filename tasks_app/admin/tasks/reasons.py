@@ -1,4 +1,6 @@
-"""Explains why a task is waiting: a full sentence for its page, and a short phrase for lists.
+"""Explains why a task is waiting: a `sentence` for its page, and short `phrases` for lists.
+
+`waiting_for` has the phrases of SCHEDULED tasks, and `held_back_by` those of READY ones.
 
 A suspension, a snooze and a requested retry each write the task's `Wait` row. The row stays after the wait has ended,
 so it applies only if its `attempt` is the task's latest.
@@ -111,7 +113,7 @@ def _ready_phrase(waiting: Waiting) -> str:
 
 
 def _sequence_wait(detail: Mapping[str, Any]) -> str:
-    """Returns a sentence that ends in a colon, because the page follows it with a link to the sequence's head."""
+    """The page follows the final colon with a link to the sequence's head."""
     if detail.get("halted"):
         return _("The sequence “%(sequence_key)s” is halted until this failed task is replayed or dismissed:")
     return _("Waiting for earlier tasks of the sequence “%(sequence_key)s”. The first one is:")

@@ -1,4 +1,4 @@
-"""Serves the page of halted sequences, and builds what a task's page shows of its sequence."""
+"""Serves the page of the sequences that a failed head has *halted*, and builds a task's Sequence tab."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -103,7 +103,7 @@ class AttemptAdmin(_TaskRecordAdmin):
     finished = columns.time_column("finished_at", _("finished at"))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """Hides an empty result, which would suggest that the attempt returned nothing, although the task has it."""
+        """Hides an empty result, which would mislead, because the task's row usually stores the result instead."""
         has_no_result = obj is not None and obj.result is None
         return [name for name in super().get_fields(request, obj) if not (name == "result" and has_no_result)]
 

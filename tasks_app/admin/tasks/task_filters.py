@@ -1,7 +1,8 @@
 """Defines the filters of the task list.
 
 A scan could need many pages to reach a few old matches. So a filter also tells the list where to look, if it can: in
-one part of an index (`_in_index`), at IDs that it names (`mark_indexed`), or in a range of IDs (`within_keys`).
+one part of an index (`_in_index`), at IDs that it names (`mark_indexed`), or in a range of IDs (`within_keys`). An
+index is not used if it has too many matches to sort by ID for each page.
 """
 
 from abc import abstractmethod
@@ -137,7 +138,7 @@ def _retrying(request: HttpRequest) -> Q:
         return Q(retrying, pk__in=task_ids)
     if id_range := search.span_of(tasks):
         return _in_index(request, "task_to_claim", in_queues) & within_keys(request, Q(pk__range=id_range))
-    return retrying  # There are too many to sort, so the list scans.
+    return retrying
 
 
 def _overdue(request: HttpRequest) -> Q:
@@ -201,8 +202,7 @@ class FairnessKeyFilter(NameFilter):
         of_key = Q(queue_id__in=_queue_ids(request), state__in=states or list(TaskState), fairness_key=name)
         if not _has_many_entries(_KEY_INDEX, of_key):
             return _in_index(request, _KEY_INDEX, of_key)
-        # The index does not sort by ID, so the list scans. The key's tasks may all be old, so the scan is limited to
-        # their range of IDs.
+        # The key's tasks may all be old, so the scan is limited to their range of IDs.
         id_range = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
         if id_range is None:
             return Q(fairness_key=name)
@@ -263,7 +263,7 @@ class CreatedBeforeFilter(_TimeFilter):
     parameter_name = "created_before"
 
     def bound(self, request: HttpRequest, at_us: int) -> Q:
-        # The range of IDs only limits the scan, and so may be a little too wide. `created_at` decides exactly.
+        # The time in an ID can be later than `created_at`, so the range of IDs is wider, and only limits the scan.
         return within_keys(request, Q(pk__lt=id_floor(at_us + _ID_LEAD_US))) & Q(created_at__lt=at_us)
 
 

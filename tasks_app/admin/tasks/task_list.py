@@ -1,6 +1,7 @@
 """Serves the task list, with its columns, tabs, filters and search.
 
-The columns read attributes that `Task` does not have. `page_rows`, `complete` and the change list add them.
+The columns read attributes that `Task` does not have. `page_rows`, `complete` and the change list add them. Empty
+columns are removed to make room, and a bulk action is offered only if it may apply to some match.
 """
 
 from collections.abc import Sequence, Set
@@ -334,7 +335,7 @@ class Tab(NamedTuple):
 
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
-    # The filter for one incident selects only UNKNOWN tasks, so it is removed too.
+    # An incident has only UNKNOWN tasks, so a tab's link removes that filter too.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     other_filters = change_list.get_filters_params().keys() - cleared.keys()
     totals = _totals(request, change_list.query, other_filters)

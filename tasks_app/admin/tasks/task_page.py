@@ -1,4 +1,7 @@
-"""Serves the page of one task: its state and error, its history in tabs, and its payload and result."""
+"""Serves the page of one task: its state and error, its history in tabs, and its payload and result.
+
+`panel` builds what the pages of the task's actions show too, and `render_change_form` adds the rest.
+"""
 
 import json
 from collections.abc import Mapping
@@ -80,7 +83,7 @@ class TaskPage(OrbitModelAdmin):
         css = {"all": ("orbit/task.css",)}
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """Hides `retry_mode` if the task retries on request, because its stored mode NEVER would mislead."""
+        """Hides `retry_mode` if the task retries on request, because NEVER is stored then."""
         unused = "retry_mode" if obj is not None and obj.retry_on_request else "retry_on_request"
         return [name for name in super().get_fields(request, obj) if name != unused]
 
@@ -267,7 +270,7 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
 
 
 def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
-    """Names the task. A Celery task's call includes its arguments, because they are hard to find in its payload."""
+    """A Celery task's name includes its arguments, because they are hard to find in its payload."""
     celery_id = calls.celery_id(task.handler, key, task.payload)
     shows_arguments = celery_id and may_read and not task.is_sensitive
     return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}

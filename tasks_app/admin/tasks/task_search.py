@@ -1,6 +1,7 @@
 """Searches tasks by ID, key, tag, handler, argument, payload or error.
 
-A scan could need many pages to reach an old task, so a mode first looks in an index where it can.
+A scan could need many pages to reach an old task, so a mode first looks in an index where it can. `few_values` returns
+None if there are too many matches to list, and such a key or tag is *large*.
 """
 
 import re
@@ -162,7 +163,7 @@ def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
 
 
 def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
-    """Matches a sequence's tasks, including those that have left it, which no index has."""
+    """Also matches the ended tasks of a sequence, which no index has."""
     return Match(Q(sequence_key=term))
 
 

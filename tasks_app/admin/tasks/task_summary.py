@@ -82,7 +82,7 @@ def error_message(error: str | None) -> str:
 
 
 def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
-    """Annotates each task with `run_us`. A lost attempt has no run time, because nobody knows when it stopped."""
+    """Adds `run_us`, which is None after a lost attempt, because nobody knows when that stopped."""
     latest = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempts"))
     duration = ExpressionWrapper(F("finished_at") - F("started_at"), output_field=BigIntegerField())
     timed: QuerySet[Any] = tasks.annotate(run_us=Subquery(latest.exclude(state=AttemptState.LOST).values(us=duration)))

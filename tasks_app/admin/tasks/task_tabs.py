@@ -1,7 +1,7 @@
 """Builds the Child tasks, Logs and Events tabs of a task's page.
 
-The SDK records every kind of entry as a step. Their events would all read "Step completed", so the Events tab looks up
-what each record stands for.
+The SDK records every kind of entry as a step, and also its own bookkeeping, which `step_records` recognizes by name.
+Their events would all read "Step completed", so the Events tab looks up what each record stands for.
 """
 
 import json
@@ -98,8 +98,8 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
-    # Real steps are left out, because their events have the right labels. `awaited_signals` would only help to tell a
-    # signal wait from a sleep in the records that 1.0.0 stored.
+    # Real steps are left out, because their events have the right labels. Only records from Orbit 1.0.0 need
+    # `awaited_signals`, to tell a signal wait from a sleep.
     entries_by_record = {
         record.name: entry
         for entry in step_records.entries(task, awaited_signals=[])
@@ -216,7 +216,7 @@ class Children:
             offset = max(0, offset - count)
         tasks = with_run_time(calls.with_payload_start(Task.objects.all(), may_read=self._may_read))
         tasks_by_id = tasks.prefetch_related("handler").in_bulk(task_ids)
-        # A child that changes its state between two of the queries can be listed twice, so duplicates are removed.
+        # A child that changes its state between two queries can be listed twice.
         return [tasks_by_id[task_id] for task_id in dict.fromkeys(task_ids) if task_id in tasks_by_id]
 
     def _select(self, columns: str, rest: str, *params: object) -> Any:

@@ -1,6 +1,7 @@
 """Shows the tags of tasks as links, and filters the task list by one.
 
-A scan would be slow for a tag, so the filter reads the table of tags instead.
+A scan would be slow for a tag, so the filter reads the table of tags (`g` in SQL) instead. If a tag has too many tasks
+to list, `TaggedTasks` supplies their IDs page by page, narrowed by the other filters.
 """
 
 from collections.abc import Collection, Sequence
@@ -55,7 +56,7 @@ class TagFilter(NameFilter):
 class TaggedTasks:
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
-        # These tasks match the search term by key, and so need not have the tag.
+        # A search adds the tasks here that it has found in another way, which need not have the tag.
         self.other_ids: Sequence[str] = ()
         # This looks up each task's own row, because with IN, the planner might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
@@ -82,7 +83,6 @@ class TaggedTasks:
         return sorted(task_ids, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
-        """Names the IDs of the tag's tasks in these states. If there are too many, the condition is empty."""
         task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 

@@ -1,7 +1,8 @@
 """Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis.
 
 Each attempt is followed by the entries that it recorded. Some things leave no record, such as the start of a signal
-wait without a timeout. Their rows are inferred from the attempts and from the task's `Wait` row.
+wait without a timeout. Their rows are inferred from the attempts and from the task's `Wait` row. A replay's inherited
+entries are cut off at its start. An attempt that asked for a retry is stored as WAITING with an error.
 """
 
 import json
@@ -298,10 +299,7 @@ class Timeline:
         return row
 
     def _suspended_for(self, signal: Step) -> datetime | None:
-        """Returns when the task began to wait for this signal, or None if it did not have to wait.
-
-        A wait without a timeout leaves no record. It began when the attempt that suspended the task for it ended.
-        """
+        """Returns the end of the attempt that suspended the task for this signal, or None if it did not wait."""
         attempt = self._attempts.get(signal.attempt)
         if attempt is None or attempt.state != AttemptState.WAITING or attempt.snoozed_until:
             return None
@@ -328,7 +326,7 @@ class Timeline:
         return row
 
     def _gathered_at(self, entry: Entry) -> datetime | None:
-        """Returns when a gather ended, or None. Large outcomes leave no last record, so the children give the time."""
+        """Returns when a gather ended, or None. Large results leave no last record, so the children give the time."""
         if entry.last is not None:
             return entry.last.done_at
         is_latest = not any(
@@ -405,7 +403,7 @@ def _loss_notes(attempt: Attempt) -> list[str]:
     if not attempt.error:
         return [_("The lease expired before the worker reported an outcome.")]
     if reported_loss(attempt.error).get("code") == RESTORED:
-        return []  # A recovery ended the attempt, as its error says.
+        return []  # A restore from a backup ended the attempt, as its error says.
     return [_("The task’s process ended before it reported an outcome.")]
 
 

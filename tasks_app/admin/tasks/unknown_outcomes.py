@@ -168,8 +168,8 @@ class IncidentFilter(NameFilter):
         return bool(self.value())  # Only links set this filter, so it is hidden while it has no value.
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        # Only `FILTERED_TASKS_MAX` tasks are included, so the list's handler filter is applied here too. Otherwise one
-        # handler's tasks could use up the limit, and the link to another handler's group would show nothing.
+        # The list's handler filter is applied here too. Otherwise other handlers' tasks could use up
+        # `FILTERED_TASKS_MAX`.
         handler = request.GET.get(HandlerFilter.parameter_name)
         matching = (
             task.task_id

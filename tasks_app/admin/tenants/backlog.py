@@ -1,4 +1,4 @@
-"""Serves two reports: the backlog of each queue, and each application's share of the work.
+"""Serves two reports: the backlog of each queue, and each application's share of the work with the state of retention.
 
 A `Tier` here is one priority of a queue, which is *starving* if a task has waited longer than `starvation_alert_ms`.
 """

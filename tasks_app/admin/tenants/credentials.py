@@ -70,9 +70,7 @@ ACTION_DESCRIPTIONS: Final[dict[str, StrOrPromise]] = {
 
 
 def register_connection_lookup(lookup: Callable[[str], list[str]]) -> None:
-    """Registers `lookup(credential_id) -> names of connected programs`, which revoking the credential would
-    disconnect.
-    """
+    """Registers `lookup(credential_id)`, which names the programs that a revocation would disconnect."""
     _connection_lookups.append(lookup)
 
 
@@ -106,7 +104,7 @@ class CredentialForm(ActionForm):
     expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
 
     def prepare(self) -> None:
-        # The form's `key` becomes the credential's ID.
+        # The form's `key` becomes the ID, so a form sent twice creates one credential.
         self.initial["key"] = new_id(database_now_us())
         if self.target is not None:
             self.fields["queues"] = fields.queues_of(self.target.namespace_id)

@@ -53,10 +53,7 @@ class Summary:
 
 
 def of_queue(queue: Queue, *, may_wait: bool = False) -> Summary:
-    """Returns a queue's busiest keys, and how many of its keys have settings or are paused.
-
-    Counting the keys of a long queue can take seconds, so it is left out unless the caller `may_wait`.
-    """
+    """Counting the keys of a long queue can take seconds, so it is left out unless the caller `may_wait`."""
     busiest = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)
     counts = FairnessKey.objects.filter(HAS_SETTINGS, queue=queue).aggregate(
         all_keys=Count("pk"), paused_keys=Count("pk", filter=Q(paused=True))

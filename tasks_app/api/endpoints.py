@@ -110,7 +110,7 @@ class Endpoint(APIView):
                 require_id(name, value)
         self.query = parse_query(http.META.get("QUERY_STRING", ""), declared.query_parameters)
         self.document = _parse_body(http, declared, has_body=length > 0)
-        if "queue_id" in kwargs:  # It may be the queue's name. REST framework passes `self.kwargs` to the method.
+        if "queue_id" in kwargs:  # The path may have the queue's name, so the ID replaces it in the method's arguments.
             (self.kwargs["queue_id"],) = queues.ids_of(self.principal, [kwargs["queue_id"]]).values()
 
     def _set_principal(self) -> None:
@@ -232,7 +232,7 @@ def authenticate(request: HttpRequest) -> Principal:
     token = _token(request)
     try:
         if token is None:
-            raise Unauthenticated()  # raised inside the `try`, so that a missing token counts as a failure too
+            raise Unauthenticated()  # A missing token counts as a failure too.
         principal = credentials.authenticate(token)
     except Unauthenticated:
         blocked_ms = failures().count(request.META.get("REMOTE_ADDR", ""))
@@ -246,10 +246,7 @@ def authenticate(request: HttpRequest) -> Principal:
 
 
 def cached_principal(request: HttpRequest) -> Principal | None:
-    """Returns the token's principal if it was authenticated in the last few seconds, and otherwise None.
-
-    The credential may have been revoked since, so the caller's transaction must read it again.
-    """
+    """Returns the token's principal if it was authenticated in the last few seconds. It may have been revoked since."""
     principal, until = _cache.get(credentials.token_digest(_token(request) or ""), (None, 0.0))
     return principal if time.monotonic() < until else None
 

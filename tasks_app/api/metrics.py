@@ -1,7 +1,8 @@
-"""Exports the latest observation of the whole system to `/metrics`, from one row.
+"""Exports the latest observation of the whole system to `/metrics`.
 
 An *observation* is a snapshot of all queues that a periodic job stores in the database, so a scrape never counts tasks.
-Every server exports the same snapshot: take `max` over servers, never `sum`.
+Every server exports the same snapshot: take `max` over servers, never `sum`. A *tier* here is one priority of a queue,
+and a *drift* is the error of a stored counter.
 """
 
 import platform

@@ -1,7 +1,7 @@
 """`@operation` declares a method of the API once, for the checks before its view and for the OpenAPI 3.1 document.
 
-drf-spectacular finds the operations through the project's URLs; `complete` adds what they share. Other apps declare
-their operations in the same way, and register their schemas with `add_components`.
+drf-spectacular finds the operations through the project's URLs. Each request body needs an entry in `EXAMPLES`, and
+`_REPLACEMENTS` says which of its values the reader must change. Other apps register theirs with `add_components`.
 """
 
 import inspect
@@ -49,7 +49,7 @@ _ERROR_DESCRIPTIONS: Final[Mapping[int, str]] = {
     503: "UNAVAILABLE: repeat the same request, with the same idempotency key if it has one.",
 }
 
-YOUR_ID: Final = "0" * 32  # stands for an id that only the reader knows
+YOUR_ID: Final = "0" * 32
 
 _HANDLER: Final = {"handler": "echo", "handler_version": "v1"}
 _TASK: Final = {"queue": "work", **_HANDLER, "payload_version": "v1", "payload": {"text": "hello"}}
@@ -289,7 +289,7 @@ def add_components(components: Mapping[str, Schema], examples: Mapping[str, dict
 
 
 def complete(result: Schema, **hook_arguments: Any) -> Schema:
-    """drf-spectacular's post-processing hook: adds the schemas, the security scheme and the introduction."""
+    """Adds the parts that all operations share. It is drf-spectacular's post-processing hook."""
     result["info"]["description"] = (
         "Submit and manage tasks. Orbit returns a receipt only after it has committed the task. Every "
         "response uses the same envelope: `request_id` and either `data` or `error` (`code`, `message`, "

@@ -63,9 +63,9 @@ def log_fields(*, request_id: str | None, traceparent: str | None, client_id: st
 
 
 def header_values(request: HttpRequest, name: str) -> list[str]:
-    """Returns no value or one. `name` must be in lower case.
+    """Returns a header's value in a list. `name` must be in lower case.
 
-    The values of a repeated header arrive joined. That text is then returned twice, so that the caller sees the
+    The values of a repeated header arrive joined. That text is then listed twice, so that the caller sees the
     repetition.
     """
     value: str | None = request.META.get("HTTP_" + name.upper().replace("-", "_"))

@@ -1,9 +1,8 @@
-"""Signs the cursors of pages and of event feeds.
+"""Signs the cursors of pages and of event feeds. Each has a position and a hash of its binding.
 
-Each has a position and a hash of its binding, which are both plain JSON.
-
-A feed reader's `Place` is the position after which it continues, and a time `since` before which it skips events. It
-must get every entry from the time `complete_from`. A cursor stores one of four values:
+A feed reader's `Place` is the position after which it continues, and a time `since` before which it skips events. If
+retention deletes an unread event from after the time `complete_from`, that is a *gap*, and the reader gets an error. A
+feed's cursor stores one of four values:
 
 - a position, such as 42;
 - the text `position:since`, for a place that has a `since`;
@@ -104,7 +103,8 @@ def feed_start(
         place = event_feed.start_before_end(namespace_id, -int(after))
     elif _TIMESTAMP.fullmatch(after):
         at_us = _timestamp(after)
-        # Deleted entries do not show where that time was in the feed. From position 0, they count as a gap.
+        # If events after that time were deleted, its position cannot be found. Starting at 0 makes `require_no_gap`
+        # report them.
         has_deleted_entries = event_feed.has_missed(principal, list(FeedEntryKind), Place(0), at_us)
         return Start(Place(0, at_us) if has_deleted_entries else start_at(namespace_id, at_us), at_us)
     else:
@@ -136,7 +136,7 @@ def _start_of_cursor(principal: Principal, cursor: str) -> Start:
 
 
 def require_no_gap(principal: Principal, kinds: Collection[FeedEntryKind], start: Start) -> None:
-    """Raises InvalidArgument, with a cursor that accepts the loss, if retention has deleted unread entries."""
+    """Raises InvalidArgument at a gap, with a cursor that continues past it."""
     if event_feed.has_missed(principal, kinds, *start):
         complete_from = event_feed.complete_from_for_new_reader(principal.namespace_id)
         reason = "is too old, because retention has deleted events that come after it"

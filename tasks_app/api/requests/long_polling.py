@@ -22,6 +22,6 @@ def earlier_wait(request: HttpRequest) -> dict[str, Any]:
 
 
 def delay_response(request: HttpRequest, response: HttpResponse, wait_ms: int | None, **watched: Any) -> None:
-    """Asks the server to delay `response` until `watched` changes, or until `wait_ms` after the request arrived."""
+    """Asks for a delay until `watched` changes, or until `wait_ms` after the request arrived."""
     if wait_ms and request.META.get(ENVIRON_ENABLED) and not earlier_wait(request).get("final"):
         response[HEADER] = json.dumps({**watched, "wait_ms": wait_ms})

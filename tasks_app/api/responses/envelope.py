@@ -1,4 +1,7 @@
-"""Builds the envelope of every response below `/v1`, and turns exceptions into error responses."""
+"""Builds the envelope of every response below `/v1`, and turns exceptions into error responses.
+
+`refuse` takes any exception, and logs and counts it. `refusal_response` only builds the response.
+"""
 
 import functools
 import json

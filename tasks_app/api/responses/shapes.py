@@ -1,6 +1,8 @@
-"""Declares the documents of the API's objects. `write` builds one from an object, and the schema is derived from it.
+"""Declares the documents of the API's objects, from which their schemas are derived.
 
-A member with a default is omitted while it has that value or None.
+`write` builds a document from an object's attributes, or from the `given` values in their place. `_written_by` names
+the function that converts a value, and `_described_as` the schema of a member that is JSON already. A member with a
+default is omitted while it has that value or None.
 """
 
 from collections.abc import Callable

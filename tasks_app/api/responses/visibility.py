@@ -57,7 +57,7 @@ def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]
 
 
 def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None:
-    """Hides the IDs outside the scope. A new member, such as `holders_hidden`, says how many there were."""
+    """Hides the IDs outside the scope in a task's reason for waiting."""
     if wait_reason is None or principal.queue_scope is None:
         return wait_reason
     detail = dict(wait_reason.detail)
@@ -72,10 +72,7 @@ def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None
 
 
 def plan(principal: Principal, view: PlanView) -> Document:
-    """Returns the document of a plan, without the task that blocks it if that task is outside the scope.
-
-    Such a task may come from an earlier version of the plan, which was for another queue.
-    """
+    """Hides a blocking task outside the scope, which an earlier version of the plan may have sent to another queue."""
     blocked = view.blocked
     if blocked is not None and blocked.task_id and not _tasks_in_scope(principal, [blocked.task_id]):
         view = replace(view, blocked=replace(blocked, task_id=None, task_state=None))
@@ -88,10 +85,7 @@ def plan_version(principal: Principal, version: PlanVersion) -> Document:
 
 
 def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> tuple[Sequence[PlanFiring], int | None]:
-    """Filters a page of one plan's firings by scope.
-
-    Each version of a plan names its own queue, so an earlier version may have fired into a queue outside the scope.
-    """
+    """Filters one plan's firings by scope, because each version of the plan names its own queue."""
     page_firings, before = page
     if principal.queue_scope is None or not page_firings:
         return page
@@ -134,7 +128,7 @@ def _with_readable_definition(principal: Principal, document: Document, raw: str
 
 
 def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]:
-    """Returns the IDs of the tasks in the scope. A pruned task has no queue, so it is outside any limited scope."""
+    """A pruned task has no queue, so it is outside any limited scope."""
     if principal.queue_scope is None:
         return set(task_ids)
     queues = with_ids(Task, task_ids).values_list("task_id", "queue_id")

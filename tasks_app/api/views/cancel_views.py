@@ -131,7 +131,7 @@ class TasksCancel(Endpoint):
         )
 
     def _begin_run(self, task_filter: TaskFilter, cancel: Cancel, *, is_dry_run: bool) -> int:
-        """Stores a standing cancel for the matching tasks that are still in an outbox. Returns the run's `created_to`.
+        """Stores a standing cancel, and returns the run's `created_to`.
 
         The time is read again after the standing cancel is stored. Otherwise, a task that arrived between the first
         read and the storing would be too early for the standing cancel, and too late for the run.

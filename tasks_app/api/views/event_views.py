@@ -100,10 +100,7 @@ class Feed(_Events):
         return response
 
     def _start(self) -> Start:
-        """Returns the place from which to read the feed.
-
-        After a wait, it continues where it was. Evaluating `after=now` again would skip the event that woke it.
-        """
+        """After a wait, continues where it was. Evaluating `after=now` again would skip the event that woke it."""
         wait_state = long_polling.earlier_wait(self.http)
         if "position" in wait_state:
             return Start(Place(wait_state["position"], wait_state["since"]), wait_state["complete_from"])

@@ -1,7 +1,6 @@
 """The views through which a relay delivers the rows of an outbox, and learns which sent entries it can delete.
 
-None of them is part of the public API. Only relays before 2.0 use `OutboxCancel`.
-Its response marks a cancel as `pending` if the relay must send it again, for one of two reasons:
+Only relays before 2.0 use `OutboxCancel`. Its response marks a cancel as `pending` if the relay must send it again:
 
 - DEFERRED: the relay has said (`defer`) that more cancels will follow, and this task's end would let other tasks start.
   Those might be tasks that are about to be canceled.
@@ -95,7 +94,8 @@ class OutboxDeliver(TaskEndpoint):
         with self.batch_budget() as is_over:
             answers = Delivery(self.principal, self.actor, self.document, is_over, self._current_principal).answers()
         if self._principal_is_cached and not any(answer.status == Status.DONE for answer in answers):
-            self.authorize()  # If the credential is the cause, the relay must not take the refusals as final.
+            # A revoked credential must fail the request, or the relay would take the rows' refusals as final.
+            self.authorize()
         members = [{name: value for name, value in answer._asdict().items() if value} for answer in answers]
         return self.respond({"answers": members})
 
@@ -139,8 +139,8 @@ class OutboxCancel(Endpoint):
         tasks = self.body(OutboxCancels).tasks
         requests = {task.task_id: task.request() for task in tasks}
         without_scope = [task.task_id for task in tasks if task.scope is None]
-        # Canceling a flow always cancels its children. Without a scope, a flow gets no item in the response, and the
-        # relay then sends that cancel in a request of its own.
+        # A cancel's `scope` says whether it covers descendants, which a flow's always does. Without one, a flow gets no
+        # item in the response, and the relay then sends that cancel in a request of its own.
         for task_id in flows_among(without_scope):
             del requests[task_id]
         answers = cancel_for_relay(self.principal, requests, self.actor)

@@ -1,4 +1,9 @@
-"""Views of `/v1/plans`."""
+"""Views of `/v1/plans`.
+
+A source's workers regularly send the plans that it declares, in a *sync*. Plans that were set at run time take their
+options from their task's code, which only a worker can evaluate. So a sync's response lists some (`to_refresh`), and
+the next sync brings their options (`refreshes`).
+"""
 
 from dataclasses import asdict
 from typing import Annotated, Final
@@ -110,7 +115,7 @@ class PlanSyncRequest(Message):
     plans: Annotated[list[DeclaredPlan], count(0, syncing.PLANS_MAX)]
     # Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.
     tasks: Annotated[tuple[SyncedTask, ...], count(0, syncing.TASKS_MAX)] = ()
-    # It changes with the options of `tasks`. The newest worker that sends it gets `to_refresh`.
+    # It changes with the options in the code. The newest worker that sends it gets `to_refresh`.
     options_digest: Omittable[str] = None
     refreshes: Annotated[tuple[PlanRefresh, ...], count(0, refreshing.PLANS_MAX)] = ()
     stopping: bool = False  # True in the last request of a worker, which changes no plan

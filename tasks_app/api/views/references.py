@@ -16,7 +16,7 @@ def accepts_reference[View: Endpoint](
 ) -> Callable[..., HttpResponse]:
     """Runs the method again with the task's ID if it was refused because `task_id` is a reference.
 
-    A reference can look like a task ID. Trying the ID first spares all requests for an existing ID the lookup.
+    The two look alike, and trying the ID first spares most requests the lookup.
     """
 
     @wraps(method)

@@ -1,4 +1,7 @@
-"""Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks."""
+"""Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
+
+A long poll runs its view several times, so `baseline` carries over the revision that the first run compared with.
+"""
 
 import contextlib
 import time
@@ -255,10 +258,9 @@ class TaskBatch(TaskEndpoint):
         return self.respond(batch_document(results, "idempotency_key", keys))
 
     def _refuse_if_unusable(self, verdicts: set[submission.Verdict], is_over: Callable[[], bool]) -> None:
-        """Refuses the whole request if no item was accepted because the credential or the database is unusable.
+        """Fails the whole request if a revoked credential or an outage is why no item was accepted.
 
-        With a cached principal, a revoked credential or an outage would otherwise give a 200 in which every item has
-        failed.
+        With a cached principal, the response would otherwise be a 200 in which every item has failed.
         """
         if submission.Verdict.ACCEPTED in verdicts or is_over():
             return

@@ -161,7 +161,8 @@ class EndingWatch(Message):
     kind: Annotated[str, choice(EndingKind)]
     handlers: Omittable[_Handlers] = None
     skipped_handlers: Omittable[_Handlers] = None
-    after: Omittable[Id] = None  # Only later endings are listed, so that a worker can leave some.
+    # Only later endings are listed, so that a worker can get past those that it cannot handle yet.
+    after: Omittable[Id] = None
 
     def conflicts(self) -> Iterator[Fault]:
         for name in ("handlers", "after") if self.kind == EndingKind.CELERY else ("skipped_handlers",):

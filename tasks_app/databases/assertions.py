@@ -12,7 +12,7 @@ from tasks_app.databases.backend import backend_of
 
 
 def require_supported_database(connection: BaseDatabaseWrapper, *, before_migration: bool = False) -> None:
-    """Raises ImproperlyConfigured with a line for each fault; OperationalError if no server answers."""
+    """Raises ImproperlyConfigured with a line for each fault."""
     try:
         faults = backend_of(connection).upkeep.faults(before_migration=before_migration)
     except NotSupportedError as error:  # Django checks the version as it connects, and may need a newer one than Orbit.

@@ -116,14 +116,14 @@ class Channel(ABC):
 
     @abstractmethod
     def listening(self, incarnation: str) -> AbstractContextManager[Subscription | None]:
-        """Makes a connection this server's listener, and closes it afterwards. Yields None behind a pooler."""
+        """Makes a connection this node's listener, and closes it afterwards. Yields None behind a pooler."""
 
     @abstractmethod
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
-        """Sends `payload` as an echo, and returns the number of all listeners.
+        """Sends `payload` as an echo, and returns the number of listeners.
 
-        If a live server has no listener, this sends nothing and returns 0, so an echo shows that every server listens.
-        A server is live unless it has stopped, or has had no heartbeat for `silence_seconds`.
+        If a live node has no listener, this sends nothing and returns 0, so an echo shows that every node listens. A
+        node is live unless it has stopped, or has had no heartbeat for `silence_seconds`.
         """
 
 

@@ -32,7 +32,8 @@ class _Place(NamedTuple):
 def start_time(name: Hashable, first_time: FirstTime) -> int | None:
     """Returns the time at which to start reading the range `name`, or None to read all of it.
 
-    Use it only for a range in which no transaction writes a time before its own start, because reads would miss that.
+    `first_time(tx, since)` finds the range's first time from `since` on. No transaction may write a time from before
+    its own start into the range, because reads would miss that row.
     """
     # This sends no query. It returns the stored bookmark, and keeps `_find` for later refreshes.
     place = bookmarks.place(name, partial(_find, first_time))
@@ -43,7 +44,8 @@ def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
     """Computes a new bookmark: the time of the first live row, but at least `_USUAL_COMMIT_US` ago.
 
     That margin lets reads find rows that are about to commit. For slower commits, the search starts `_LATEST_COMMIT_US`
-    before the previous bookmark. Now and then it covers the whole range, for edited rows and clocks that were set back.
+    before the previous bookmark. At `full_read_at` it covers the whole range, for edited rows and clocks that were set
+    back.
     """
     began_at = time.monotonic()
     with reading() as tx:

@@ -1,6 +1,6 @@
 """The places where the SQL of the database engines differs, and builders for statements that they share.
 
-Most members return a fragment of SQL. `key` is the name of a key column, or a list of such names.
+Most members return a fragment of SQL. `key` names one or more key columns. A *hint* here names the index to use.
 """
 
 from abc import ABC, abstractmethod
@@ -17,7 +17,7 @@ SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
 
 
 class Dialect(ABC):
-    needs_bookmarks = False  # whether dead rows can pile up in an index, so that reads need bookmarks to skip them
+    needs_bookmarks = False  # whether dead rows can pile up in an index (see `bookmarks.py`)
     has_correlated_ranges = True  # whether a subquery seeks to `column > outer.value`, instead of filtering by it
 
     @property

@@ -1,4 +1,4 @@
-"""Steers a queryset to the right index. Django has no API for that."""
+"""Steers a queryset to the right index with an *index hint*. Django has no API for that."""
 
 from collections.abc import Iterable
 from typing import Any, Final

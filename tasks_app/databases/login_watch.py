@@ -1,4 +1,7 @@
-"""Notices that the database keeps refusing this process's login, which only new settings can fix."""
+"""Notices that the database keeps refusing this process's login, which only new settings can fix.
+
+After one refusal, a thread tries new connections until one succeeds or `REFUSED_LOGIN_SECONDS_MAX` have passed.
+"""
 
 import threading
 import time
@@ -17,7 +20,7 @@ PAUSE_SECONDS = 2.0
 
 
 def watch_login(report: Callable[[str], None]) -> None:
-    """Starts a thread that calls `report` once, with the database's message, if logins are refused for a while."""
+    """Calls `report` once, with the database's message, if the refusal lasts."""
     refused = threading.Event()
     login_refused.connect(lambda **_: refused.set(), weak=False)
 

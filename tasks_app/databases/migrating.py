@@ -1,12 +1,12 @@
 """Adapts `migrate`: one process at a time, a record that commits with its migration, and no needless rendering.
 
-Each engine's `Upkeep.migration_lock` takes a lock that vanishes with its process, however that ends.
-
 On SQLite, Django records a migration after its transaction if it has deferred statements, such as the indexes of a new
-table. A process that dies in between leaves changes on which the next `migrate` fails.
+table. A process that dies in between leaves changes on which the next `migrate` fails. `record_atomically` prevents
+that.
 
 After each operation, Django rebuilds (*renders*) the changed model and those related to it. Nearly all of Orbit's
-models are related, so that takes far longer than creating the tables.
+models are related, so that takes far longer than creating the tables. After `limit_rendering`, an operation on a single
+table renders only its model, and all models are brought up to date before any other operation.
 """
 
 import copy
@@ -28,7 +28,7 @@ TABLE: Final = "orbit_migration_lock"
 # The models of libraries have few relations, so Django's way is cheaper for them.
 _OWN_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app", "orbit_project")
 # The operations on a single table, each with the attribute that names its model. They are matched by exact type,
-# because a subclass might use other models too.
+# because a subclass might use other models too. Orbit's own operations declare a `model_attribute` instead.
 _MODEL_ATTRIBUTES: Final[dict[type[Operation], str]] = {
     migrations.CreateModel: "name_lower",
     migrations.AlterModelOptions: "name_lower",

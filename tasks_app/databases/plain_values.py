@@ -1,6 +1,7 @@
 """Writes the values that need no escaping directly into a statement, which is several times faster than the drivers.
 
-Nearly all of Orbit's values are NULL, integers, ids and names of states.
+Nearly all of Orbit's values are NULL, integers, ids and names of states. The others remain parameters. A query is left
+alone unless its parameters are a list, and each of its `%` signs is the placeholder of one.
 """
 
 from collections.abc import Mapping, Sequence

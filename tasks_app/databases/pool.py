@@ -31,7 +31,7 @@ TURN_SECONDS_MAX: Final = 0.1
 
 
 class PoolTimeout(OperationalError):
-    """No connection became free in time. Nothing was sent to the database."""
+    """No connection became free in time, so nothing was sent."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ threads cannot deadlock on the pool.
 Cursors read all results at once. A driver's cursor that outlived its statement or transaction would use a connection
 that another thread has borrowed.
 
-An idle connection is pinged before its next use. Pinging before every use would cost a round trip, and never pinging
-would fail the first caller after an idle timeout.
+`PingingWrapper` pings a connection that has been idle. Pinging before every use would cost a round trip, and never
+pinging would fail the first caller after an idle timeout.
 """
 
 import time
@@ -114,7 +114,8 @@ class PooledWrapper(BaseDatabaseWrapper):
     def connect(self) -> None:
         try:
             super().connect()
-        except Exception as error:  # Django has not translated the driver's error yet.
+        # Django has not translated the driver's error yet. `login_watch.py` receives the signal.
+        except Exception as error:
             if refuses_login(error):
                 login_refused.send(type(self))
             raise

@@ -7,10 +7,10 @@ from tasks_app.instants import US_PER_SECOND, from_datetime
 
 
 class RowLease[M: Model]:
-    """Reads the row with the key of `blank`, which it inserts if necessary. `end_column` has the lease's end.
+    """The lease in one row, which is inserted as `blank` if it is missing. `end_column` has the lease's end.
 
-    A write succeeds only if that column and the `guards` are as this object last saw them. So of several processes that
-    find the lease free, only one takes it, and a process that has lost it stores nothing.
+    A write succeeds only if that column and the `guards` columns are as this object last saw them. So of several
+    processes that find the lease free, only one takes it, and a process that has lost it stores nothing.
     """
 
     def __init__(self, blank: M, end_column: str, *guards: str) -> None:

@@ -1,8 +1,7 @@
 """Timeouts of the database server and its clients, for locks and for an unresponsive peer.
 
 A power failure, a paused machine or a firewall that drops packets does not close the connection, so without these
-timeouts locks would be held forever. `docs/internals/decisions/transactions.md` explains the values. Here the *server*
-is the database, and its *clients* are Orbit's processes.
+timeouts locks would be held forever. `docs/internals/decisions/transactions.md` explains the values.
 """
 
 import math

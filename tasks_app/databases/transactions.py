@@ -38,7 +38,7 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# The least time that a group commit waits for the running one before it starts alongside it.
+# Requests can share a transaction. They wait at least this long for a running one before they start their own.
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -59,10 +59,7 @@ class Restart(OperationalError):
 
 
 class Tx:
-    """A cursor that provides raw SQL for hot paths, the database clock and after-commit callbacks.
-
-    `reading` makes one outside a transaction, whose callbacks never run.
-    """
+    """A cursor that provides raw SQL for hot paths, the database clock and after-commit callbacks."""
 
     def __init__(self) -> None:
         self.connection: Any = connections[DATABASE]
@@ -146,10 +143,7 @@ class Tx:
         return self._send(queries, lambda: list(self._cursor.fetchall()))
 
     def script(self, statements: Sequence[Query]) -> list[int]:
-        """Executes several statements, in one round trip if the driver supports it.
-
-        Returns the rows matched by each.
-        """
+        """Returns the rows matched by each of several statements, in one round trip if the driver supports it."""
         if not self._sends_batches or len(statements) <= 1:
             return [self.execute(sql, params) for sql, params in statements]
         return self._send(statements, lambda: self._cursor.rowcount)
@@ -182,7 +176,7 @@ class Tx:
             self.execute(*insert_statement(table, columns, rows))
 
     def after_commit(self, action: Callable[[], None]) -> None:
-        """Registers `action` to run once this transaction has committed. A rollback or a retry discards it."""
+        """Runs `action` after the commit. A rollback or a retry discards it."""
         self._after_commit.append(action)
 
     def set_rollback(self) -> None:
@@ -196,8 +190,7 @@ class Tx:
             raise transaction.TransactionManagementError("a statement failed, so the transaction is rolled back")
 
 
-# Checks that `run_transaction` calls before each try. A check raises OperationalError to keep this process from
-# changing the database.
+# Checks that run before each try. One raises OperationalError to prevent changes, as in a copy of the database.
 preconditions: list[Callable[[], None]] = []
 
 
@@ -380,7 +373,7 @@ def _backoff_seconds(try_number: int) -> float:
 
 @contextmanager
 def reading() -> Iterator[Tx]:
-    """A cursor for reads that need no transaction; each statement sees what is committed."""
+    """A cursor for reads outside a transaction. Its after-commit callbacks never run."""
     yield Tx()
 
 

@@ -1,4 +1,4 @@
-"""Measures how long database work takes, without the round trips that it would need for any number of rows.
+"""Measures how long database work takes, less one round trip for each statement that runs inside `counting`.
 
 Retention uses it to time its batches, so that the latency of a distant database does not count as work.
 """

@@ -137,7 +137,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     has_result_sets = True
     session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
-    _begin_pending = False  # a transaction has begun, and has sent no statement yet
+    _begin_pending = False  # A transaction has sent no statement yet, so the server has nothing to commit or roll back.
     _lock_wait = ROW_LOCK_SECONDS
     _lock_wait_wanted = ROW_LOCK_SECONDS
 
@@ -167,7 +167,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return None
 
     def transaction_end_sql(self) -> None:
-        """Returns no SQL to wait for a transaction's end: InnoDB's locking reads wait for its inserts anyway."""
+        """InnoDB's locking reads wait for uncommitted inserts anyway."""
         return None
 
     @contextmanager
@@ -187,7 +187,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         self._begin_pending = True
 
     def take_preamble(self) -> list[str]:
-        """Returns the pending SET statements, and counts them as sent. The caller must send them ahead of its own."""
+        """Returns the pending SET statements, which the caller must send ahead of its own."""
         preamble = []
         # `self.autocommit` is what Django wants. The driver knows the server's actual setting from its last response.
         if bool(self.connection.get_autocommit()) != self.autocommit:

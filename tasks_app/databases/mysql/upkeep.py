@@ -1,7 +1,7 @@
 """Checks and maintains a MariaDB or MySQL database: its version, settings, statistics and storage engines.
 
 InnoDB samples a growing table again by itself, but the planner keeps the figures from when the table was last opened.
-On a new installation those describe an empty table, and some queries would scan every row.
+On a new installation those describe an empty table, and without `refresh_statistics` some queries would scan every row.
 """
 
 import logging
@@ -163,7 +163,6 @@ def _fixed_setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Reports a database or columns whose character set is not utf8mb4, and so refuses some text."""
     faults: list[str] = []
     quoted = connection.ops.quote_name
     (database, character_set) = first_row(connection, "SELECT DATABASE(), @@character_set_database")

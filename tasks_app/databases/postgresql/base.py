@@ -136,7 +136,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def without_session_settings(self) -> Iterator[None]:
-        """Lifts the session's time limits for a statement, such as VACUUM, that cannot be sent with a preamble."""
+        """Lifts the session's time limits for a statement that can have no preamble, such as VACUUM."""
         if self._session_settings is not None:
             self._session_settings = None
             self._send("RESET ALL")
@@ -187,7 +187,6 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self.settings_dict["OPTIONS"] = default
 
     def preamble(self, *, is_standalone_read: bool) -> list[str]:
-        """The statements that the caller must send ahead of its own, in the same packet."""
         if drivers.transaction_status(self.connection) != drivers.IDLE:
             return []
         options = self.settings_dict["OPTIONS"]
@@ -338,7 +337,7 @@ _watchdog: Final = Watchdog("orbit-database-watchdog", seconds=2.0, report=_warn
 
 
 class PostgreSQLChannel(Channel):
-    """A listener's `application_name` shows its incarnation to other servers, and names the channel of its echo."""
+    """A listener's `application_name` shows its incarnation to other nodes, and names the channel of its echo."""
 
     def __init__(self, connection: DatabaseWrapper) -> None:
         self._connection = connection
@@ -357,7 +356,7 @@ class PostgreSQLChannel(Channel):
                 with connection.round_trip():
                     subscription = notifications.subscribe(connection.connection, CHANNEL)
                 if subscription is not None:
-                    # `_count` bypasses Django's cursor, which would set the role for each statement.
+                    # `_count` sends no preamble, so the role must be set for the session.
                     connection.assume_role_for_session()
                     name = SESSION_NAME + incarnation
                     self._count(f"LISTEN \"{name}\"; SELECT set_config('application_name', %s, false)", name)

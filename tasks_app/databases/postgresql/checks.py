@@ -141,7 +141,7 @@ def _setting_faults(server: Server) -> list[str]:
 
 
 def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
-    """Reports a project that would see Orbit's tables, as one that logs in as `orbit` does by default."""
+    """Reports a Django project that would see Orbit's tables, as one that logs in as `orbit` does by default."""
     path = [entry.strip(' "').replace("$user", server.role) for entry in server.default_search_path.split(",")]
     if SCHEMA not in path:
         return []

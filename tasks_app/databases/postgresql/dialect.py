@@ -85,7 +85,8 @@ class PostgreSQLDialect(Dialect):
         return f"{column} IS NULL ORDER BY {key} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
-        # Sorted, so that overlapping batches cannot deadlock. Pairs never collide with locks on a single number.
+        # Sorted, so that overlapping batches cannot deadlock. A lock on two numbers never collides with one on a single
+        # number.
         pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
         rows = ", ".join(f"({high}, {low})" for high, low in pairs)
         return [(f"SELECT pg_advisory_xact_lock(high, low) FROM (VALUES {rows}) AS pairs (high, low)", ())]
@@ -99,7 +100,8 @@ class PostgreSQLDialect(Dialect):
         return [[value] for value in values]  # Before version 17, a list can become a filter on the whole range.
 
     def filter_only(self, column: str) -> str:
-        return f"COALESCE({column})"  # A test of the bare column would imply a partial index's IS NOT NULL.
+        # From a test of the bare column, the planner would infer IS NOT NULL, and so may use another partial index.
+        return f"COALESCE({column})"
 
     def row_list(self, rows: str) -> str:
         return rows

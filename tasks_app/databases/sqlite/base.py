@@ -44,7 +44,7 @@ class DatabaseFeatures(sqlite_features.DatabaseFeatures):
 class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
     features_class = DatabaseFeatures
     dialect = SQLiteDialect()
-    sends_batches = False  # The driver executes one statement at a time.
+    sends_batches = False
     session_attributes = ("_lock_wait", "transaction_mode")
     _lock_wait = SQLITE_LOCK_SECONDS
 
@@ -52,7 +52,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
         self._lock_wait = SQLITE_LOCK_SECONDS
         path = Path(conn_params["database"])
         path.parent.mkdir(parents=True, exist_ok=True)
-        # The relay opens a project's database with this backend too, and must leave its mode alone.
+        # The relay opens a project's database with this backend too, and must leave its file permissions alone.
         if not self.is_in_memory_db() and not self.settings_dict.get("BELONGS_TO_PROJECT"):
             try:
                 make_private(path)
@@ -82,7 +82,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
         return None
 
     def transaction_end_sql(self) -> None:
-        """Returns no SQL to wait for a transaction's end, because the next writer waits for it anyway."""
+        """The next writer waits for a transaction's end anyway."""
         return None
 
     def long_statements(self) -> AbstractContextManager[None]:
@@ -96,7 +96,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
 
 def make_private(database: Path) -> None:
-    """Create the database's file for its owner alone, or restrict the existing files if everyone has access.
+    """Creates the database's file for its owner alone, or restricts the existing files if everyone has access.
 
     SQLite gives new `-wal` and `-shm` files the mode of the database. A file that is open only to its group keeps its
     mode, so that an administrator can share it with a backup program.

@@ -9,10 +9,7 @@ from tasks_app import instants
 
 
 class InstantField(models.DateTimeField):
-    """An instant, stored as microseconds since the epoch (BIGINT); an aware UTC `datetime` in Python.
-
-    Date-part lookups (`__year`, `__date`) do not exist for it; ranges do.
-    """
+    """An aware UTC `datetime`, stored as microseconds since the epoch. Lookups such as `__year` do not work."""
 
     def get_internal_type(self) -> str:
         return "BigIntegerField"
@@ -37,7 +34,7 @@ class InstantField(models.DateTimeField):
 
 
 class ExactTextField(models.CharField):
-    """Text that is an identifier (names, keys, handlers): any Unicode, compared byte for byte on every engine."""
+    """An identifier, such as a name or a key, which every engine compares byte for byte."""
 
     ascii_only = False
 
@@ -79,7 +76,7 @@ class IdField(AsciiField):
 
 
 class LongTextField(models.TextField):
-    """JSON of users and other long text, exactly as written: byte-wise, up to 16 MiB, never a JSON column."""
+    """Up to 16 MiB of text. It also stores users' JSON, which must stay exactly as it was written."""
 
     def db_type(self, connection: Any) -> str | None:
         return connection.dialect.long_text_type(connection)

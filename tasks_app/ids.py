@@ -15,10 +15,9 @@ def is_id(text: object) -> bool:
 
 
 def new_id(at_us: int) -> str:
-    """A new id stamped `at_us` (microseconds since the epoch). Ids increase unless `at_us` falls by over a second.
+    """Returns a new id with the time `at_us`, in microseconds since the epoch.
 
-    The millisecond comes from the caller (the database's clock inside a transaction), so that ids made by nodes with
-    skewed clocks still sort by one shared clock. The next 12 time bits are the fraction of that millisecond.
+    Callers pass the database's time, so that the ids of all servers sort by one clock.
     """
     global _last
     stamp = at_us * 4096 // 1000  # in 4096ths of a millisecond

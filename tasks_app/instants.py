@@ -38,10 +38,7 @@ def duration_text(us: int) -> str:
 
 
 def parse_rfc3339(text: str) -> int:
-    """Parses a timestamp in the API's format: `T`, `Z` or `±hh:mm`, at most 6 fractional digits, no leap second.
-
-    Raises ValueError with a user-facing message.
-    """
+    """Parses a timestamp in the API's format. Raises ValueError with a message for the user."""
     match = _RFC3339.fullmatch(text)
     if match is None:
         raise ValueError(_format_fault(text))

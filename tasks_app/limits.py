@@ -9,12 +9,12 @@ MS_PER_DAY = 86_400_000
 # -- HTTP bodies and JSON
 FORM_BODY_BYTES_MAX = 2048 * KIB  # in the admin site; percent-encoding can triple the size of the largest value
 JSON_DEPTH_MAX = 64
-REFUSAL_SECONDS = 1.0  # delay before a capacity error, because clients would retry an immediate one immediately
+REFUSAL_SECONDS = 1.0  # A refusal at a limit is delayed this long, because clients would otherwise retry at once.
 
 # -- Tasks
 PROGRESS_EVENTS_PER_LEASE = 6  # the most events that one attempt's progress writes in the duration of a lease
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
-AGED_STEP_SECONDS = 30  # ordering advantage of one priority level
+AGED_STEP_SECONDS = 30  # the head start of one priority level under AGED
 
 RETRY_JITTER_RATIO = limits.JITTER_RATIO
 YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
@@ -26,7 +26,7 @@ INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the 
 INQUIRY_OVERDUE_SECONDS = 300  # an inquiry that no worker takes for this long needs an operator
 INQUIRY_RETRIES_MAX = 3  # how often the answers to inquiries may restart one task or step
 
-# -- Steps. A signal is a message to a task, and is recorded like a step.
+# -- Signals
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
 # Beyond the next two limits, a task accepts only the signals that it is waiting for.
 SIGNALS_MAX = 1_000
@@ -45,7 +45,7 @@ RETRY_AFTER_MS = 1_000  # the default `retry_after_ms` of an error that a caller
 # -- Queues
 NAMESPACE_QUEUES_MAX = 10_000
 QUEUE_KEY_EXCEPTIONS_MAX = 100_000  # fairness keys of a queue that have their own settings
-# A task can get a free resource key ahead of at most this many tasks whose fairness keys keep them from starting.
+# A free resource key can pass over at most this many waiting tasks that their fairness keys hold back.
 RESOURCE_WAITERS_SEARCHED_MAX = 1000
 RESOURCE_LIMIT_MAX = 10_000
 
@@ -70,7 +70,7 @@ UNSENT_BYTES_MAX = 4 * KIB * KIB  # that may wait in the server for one connecti
 UNSENT_SECONDS_MAX = 5  # how long that socket may stay blocked
 PING_SECONDS = 10
 SESSION_RESUME_SECONDS = 60
-EMPTY_ANSWERS_MAX = 128  # waitlists for which the claim scheduler remembers that a claim found nothing
+EMPTY_ANSWERS_MAX = 128  # how many sets of workers the claim scheduler remembers as having nothing to claim
 
 # -- Calls to other systems
 NAME_LOOKUPS_MAX = 64  # concurrent lookups per process, including those whose caller has timed out

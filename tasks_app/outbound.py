@@ -57,7 +57,7 @@ class CallResult:
 
     @property
     def is_success(self) -> bool:
-        """2xx, even if the body was cut off or too long: enough for a notification."""
+        """Whether the status is 2xx. That is enough for a notification, even if the body was cut off."""
         return self.status is not None and 200 <= self.status <= 299
 
 
@@ -220,10 +220,7 @@ class _DeadlineStream(httpcore2.NetworkStream):
 
 
 def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
-    """Numeric addresses, at least one, in the resolver's order; `deadline` is of the monotonic clock.
-
-    Raises TimeoutError at the deadline, and OSError (`socket.gaierror`) if the name does not resolve.
-    """
+    """Resolves a host to numeric addresses. Raises TimeoutError at `deadline` (monotonic time), or another OSError."""
     try:
         return _resolve(host, port, socket.AI_NUMERICHOST)
     except socket.gaierror:

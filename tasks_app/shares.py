@@ -1,6 +1,7 @@
-"""Fair shares: how much of a shared resource (threads, queue slots, connections) one application may hold.
+"""Decides how much of a shared resource, such as threads or connections, one application may hold.
 
-An application can use at most 75% of what the others leave. One that holds nothing may always take the last unit.
+An application can use at most 75% of what the others leave: three units for each that stays free. One that holds
+nothing may always take the last unit.
 """
 
 from typing import Final

@@ -4,8 +4,6 @@ from django.db import models
 
 
 class TaskState(models.TextChoices):
-    """The states of a task. `TRANSITIONS` has the ways in and out of each."""
-
     SCHEDULED = "SCHEDULED", "Scheduled"
     READY = "READY", "Ready"
     RESERVED = "RESERVED", "Reserved"
@@ -135,8 +133,8 @@ EVENTS_WITHOUT_REVISION = frozenset(
 
 
 class Policy(models.TextChoices):
-    AGED = "AGED", "Aged"  # A priority is a head start, so a task that has waited long enough goes first.
-    STRICT = "STRICT", "Strict"  # A higher priority always goes first.
+    AGED = "AGED", "Aged"
+    STRICT = "STRICT", "Strict"
 
 
 class RetryMode(models.TextChoices):

@@ -81,7 +81,7 @@ def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> di
 
 
 def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Like `given`, but the word `none` becomes None, which removes a limit. Raises CommandError if no limit is given.
+    """Returns the limits that were given, with None for the word `none`, which removes a limit.
 
     The parser cannot return None for that word, because there None means that the option was omitted.
     """

@@ -21,10 +21,9 @@ FILE_MODE = 0o600
 
 
 def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[], object], undone: str) -> None:
-    """Creates `path` (mode 0600; it must not exist), generates the secret, and writes it. Raises CommandError.
+    """Creates `path`, and only then calls `make`, so that no secret is generated if the path is not writable.
 
-    In this order, no secret is generated if the path is not writable. If the write fails, `undo()` revokes the secret
-    and the error message ends with `undone`.
+    If the write fails, `undo()` revokes the secret, and the CommandError's message ends with `undone`.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
@@ -49,11 +48,8 @@ def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[],
 
 
 def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, actor: Actor) -> dict[str, Any]:
-    """Writes a credentials file with the JSON members that `issue` returns, and returns the file's members.
-
-    If the write fails, the credential is revoked.
-    """
-    # A server that listens on any other address than a loopback one may be behind a load balancer.
+    """Writes a credentials file with the members that `issue` returns, and returns all its members."""
+    # Only a loopback address is sure to be the clients' URL. Any other may be behind a load balancer.
     address = settings.ORBIT.http_addr
     url = settings.ORBIT.site_url or (f"http://{address}" if address.is_loopback and address.port else None)
     members: dict[str, Any] = {"url": url} if url else {}
@@ -70,7 +66,7 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
 
 
 def refresh_policy(path: Path) -> None:
-    """Updates the file's policy. The file is replaced in one step, because clients may read it at any time."""
+    """Copies the namespace's policy into a credentials file, in one step, because clients may read it at any time."""
     members = json.loads(path.read_text(encoding="utf-8"))
     namespace = Namespace.objects.filter(pk=members.get("namespace_id")).first()
     if namespace is not None and namespace.policy != members.get("policy"):

@@ -1,7 +1,7 @@
 """Models of tenants, tasks and plans: tables and their constraints.
 
-A *plan* is a schedule, and a *burst* is a debounce group. An `InstantField` is a `datetime` in Python, and microseconds
-since the epoch in the database. A `Reference` is a foreign key without a database constraint.
+An `InstantField` is a `datetime` in Python, and microseconds since the epoch in the database. A `Reference` is a
+foreign key without a database constraint.
 """
 
 from tasks_app.models.bulk import BulkOperation, BulkVerb, StandingCancel

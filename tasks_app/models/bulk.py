@@ -1,6 +1,7 @@
 """Models of bulk operations: a fixed selection of tasks, and the result for each.
 
-A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results.
+A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results. A
+cancel makes two passes: the first leaves out the tasks whose end would let another start.
 """
 
 from django.db import models
@@ -56,7 +57,6 @@ class BulkOperation(models.Model):
     )
     decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
     run_at = InstantField(null=True, db_comment="when a node may run the next batch; NULL: stopped or completed")
-    # Batches run in the background with this user's rights.
     run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
     run_role = AsciiField(max_length=8, null=True, db_comment="role of run_by, if they are a project's user")
     run_application_id = IdField(null=True, db_comment="application of run_by, if they are a project's user")

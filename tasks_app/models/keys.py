@@ -1,4 +1,8 @@
-"""Models of the keys that merge, order and label tasks (docs/internals/decisions/keys.md)."""
+"""Models of the keys that merge, order and label tasks (docs/internals/decisions/keys.md).
+
+Calls *merge* if one task does their work: a call joins the unfinished task with its unique key, or replaces the
+unstarted one with its debounce key.
+"""
 
 from django.db import models
 from django.db.models import F, Q

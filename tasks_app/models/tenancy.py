@@ -1,6 +1,6 @@
 """Models of applications, namespaces, queues and credentials, with their task counts and paused handlers.
 
-The counts are split over several rows, so that processes do not wait for one lock
+A count is its column plus its *parts*, the `CountPart` rows, so that processes do not wait for one lock
 (docs/internals/decisions/transactions.md).
 """
 
@@ -177,7 +177,6 @@ class Queue(StartRated, Holdable, models.Model):
     revision = models.BigIntegerField(default=1, db_comment="increases with each change of the settings")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    # From here to `keyless_turn`, "key" means a fairness key.
     key_max_running = models.BigIntegerField(
         null=True, db_comment="default max_running of each fairness key; NULL: no limit"
     )

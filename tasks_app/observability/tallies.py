@@ -1,6 +1,7 @@
 """Counts in memory what happens to tasks, by minute, queue and handler, after their commits.
 
-Unsaved counts are lost when the process exits, which is acceptable for charts.
+`drain` takes the counts for storing, and `restore` puts them back if that fails. Unsaved counts are lost when the
+process exits, which is acceptable for charts.
 """
 
 import threading

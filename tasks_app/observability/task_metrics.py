@@ -1,7 +1,7 @@
 """The metrics and log lines that name a task's tenant, queue and handler.
 
-The code that runs tasks has only their IDs, and must not wait for a query. So the first records of a queue and handler
-wait in memory, until a background loop has looked up their names.
+The code that runs tasks has only a `Key`, the IDs of the queue and handler, and must not wait for a query. So a key's
+first records wait in memory, until a background loop has looked up its names.
 """
 
 import logging
@@ -17,7 +17,7 @@ logger = logging.getLogger("orbit.tasks")
 
 OTHER: Final = "other"  # the label of everything beyond the following limits, which bound the number of series
 QUEUES_NAMED: Final = 100
-APPLICATIONS_NAMED: Final = 100  # of the queues beyond `QUEUES_NAMED`
+APPLICATIONS_NAMED: Final = 100  # Queues beyond `QUEUES_NAMED` are still labeled with this many applications.
 HANDLERS_NAMED: Final = 500  # A handler counts once for each of its queues.
 _CACHED_MAX: Final = 50_000
 _WAITING_MAX: Final = 10_000  # Further records are counted without their names.

@@ -1,6 +1,6 @@
 """Defines the metrics of tasks, and the functions that log and count events for other modules.
 
-Metrics use base units, and are named `orbit_…_total` or `orbit_…_seconds`. Each label has a fixed set of values.
+Each label has a fixed set of values. A priority is *starving* while its oldest due task has waited for too long.
 """
 
 import logging

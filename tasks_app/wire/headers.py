@@ -26,7 +26,7 @@ _TRACEPARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-(
 
 
 def has_foreign_origin(scope: Mapping[str, Any]) -> bool:
-    """Whether the handshake has an Origin that the settings do not list. Browsers always send one; programs do not."""
+    """Whether a handshake's Origin is not in the settings. Browsers always send one, and programs do not."""
     return any(origin not in settings.ORBIT.ws_origins for origin in _header(scope, b"origin"))
 
 

@@ -1,4 +1,7 @@
-"""Builds JSON Schemas (2020-12) for the published descriptions of the API and the protocols."""
+"""Builds JSON Schemas (2020-12) for the published descriptions of the API and the protocols.
+
+`response_object` and `open_object` allow further members, and `request_object` and `exact_object` do not.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
@@ -45,7 +48,7 @@ def request_object(required: Sequence[str] = (), /, **properties: Schema) -> Sch
 
 
 def response_object(optional: Sequence[str] = (), /, **properties: Schema) -> Schema:
-    """An object in a response: all members but the optional ones are present. Later versions may add members."""
+    """All members but the `optional` ones are present. Later versions may add members."""
     required = [name for name in properties if name not in optional]
     return {"type": "object", "properties": properties, "required": required}
 

@@ -30,7 +30,7 @@ _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _STRUCTURE = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]', re.DOTALL)  # a string, a bracket or a comma
 _PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
-_EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its member nodes only on demand.
+_EAGER_ROOT_MEMBERS_MAX = 64
 _PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
 _PATH_CHILDREN_MAX = 5000  # Likewise for an error in a later child, because each costs a separate scan.
 
@@ -254,7 +254,7 @@ def _is_too_deep(encoded: bytes, depth_max: int) -> bool:
 
 
 def _read(text: str, start: int) -> JsonNode:
-    """Builds a root object's member nodes in the same pass, because callers will ask for them.
+    """Parses the root value. An object's member nodes are built in the same pass, because callers will ask for them.
 
     An object with more members than any of Orbit's messages is user data, and is scanned as one value.
     """
@@ -383,7 +383,7 @@ def _faulty_path(text: str, start: int) -> str:
 
 
 def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | None:
-    """Checks no syntax, because the scanner has read the text up to the fault."""
+    """Returns the offset and path of the first child that is refused. The syntax up to there is known to be valid."""
     opening = text[start]
     if opening not in "[{":
         return None

@@ -42,7 +42,7 @@ _PARENTS_PER_QUERY: Final = 500
 
 
 class ParentWaker:
-    """Wakes waiting parents. A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
+    """A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
 
     def __init__(self) -> None:
         self.wakeup = threading.Event()
@@ -137,10 +137,10 @@ def child_counts(principal: Principal, task_id: str) -> dict[str, int]:
 
 
 def count_unfinished(task_id: str) -> Unfinished:
-    """Counts children, their children and so on, including those below a finished task."""
+    """Counts what a cancel of the task's tree would reach: all descendants, including those below a finished task."""
     states: Counter[str] = Counter()
     parents, queries = [task_id], 0
-    canceled_unknown = 0  # Another cancel would not change these.
+    canceled_unknown = 0  # UNKNOWN tasks that were already canceled, which another cancel would not change
     with reading() as tx:
         while parents and queries < QUERIES_MAX and states.total() <= EXAMINED_MAX:
             batch, parents = parents[:_PARENTS_PER_QUERY], parents[_PARENTS_PER_QUERY:]

@@ -2,6 +2,8 @@
 
 An operator can leave some records out with `Edits`. The original's records never change, so they still show what went
 wrong. Once-only steps and gathers survive every edit, and only a replay with `steps=False` repeats their work.
+
+An `Entry` is one step, wait or gather, with the `first` and the `last` of its records. It is not an outbox entry.
 """
 
 import json
@@ -41,7 +43,7 @@ class SignalCorrection:
 
 @dataclass(frozen=True, slots=True)
 class Edits:
-    """How a replay differs from its original. `payload` is JSON text.
+    """`payload` is JSON text.
 
     `rerun_repeatable` discards the results of repeatable steps. With `signal`, it applies only to the steps that were
     recorded after that signal, because the others cannot depend on it.
@@ -52,7 +54,7 @@ class Edits:
     rerun_repeatable: bool = False
 
     def for_audit(self) -> dict[str, Any]:
-        """Describes the edits without their content, because reading the audit log does not need `read_payload`."""
+        """The edits' content is left out, because reading the audit log does not need `read_payload`."""
         described: dict[str, Any] = {}
         if self.payload is not None:
             described["payload_edited"] = True
@@ -88,12 +90,15 @@ class Records:
         signal = None if edits.signal is None else edits.signal.name
         discarded = self.repeatable(after_signal=signal) if edits.rerun_repeatable else []
         if signal is not None:
-            # Both records of the wait are discarded. With its old deadline or outcome, the replay would not wait again.
+            # The records of the wait's start and end both go. With its old deadline or outcome, the replay would not
+            # wait again.
             for wait in self._ended_waits(signal):
                 discarded.append(wait.first)
                 if wait.last is not None:
                     discarded.append(wait.last)
-        if edits != NO_EDITS:  # Other input may lead to other children, so the replay need not ask for these again.
+        # These records oblige a later attempt to submit again the children that the task submitted from its own threads
+        # or asyncio tasks. Edited input may lead to other children.
+        if edits != NO_EDITS:
             discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
         discarded_names = {step.name for step in discarded if step.begun_at is None}
         return [step for step in self.all if step.name not in discarded_names]
@@ -146,7 +151,7 @@ class Records:
 def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     """Returns unsaved records for the children that a gather submitted but did not get to record.
 
-    With these records, a replay does not submit them again.
+    They are found by their idempotency keys. With these records, a replay does not submit them again.
     """
     receipts = _gather_receipts(task_id)
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
@@ -169,7 +174,6 @@ def _gather_receipts(task_id: str) -> QuerySet[IdempotencyRecord]:
 
 
 def any_has_records(task_ids: Sequence[str]) -> bool:
-    """Whether a replay of one of these tasks may inherit something."""
     recorded = Step.objects.filter(task_id__in=task_ids).values("task_id")
     receipts = [_gather_receipts(task_id).values("task_id") for task_id in task_ids]
     return recorded.union(*receipts, all=True).exists()
@@ -184,9 +188,9 @@ def _unsaved_parts(parts: Mapping[str, object], first_number: int) -> list[Step]
 
 
 def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[Step]:
-    """Returns the inherited records, with each gather reopened whose children were canceled together with the task.
+    """Returns the inherited records. If the original was canceled during a gather, that gather is reopened.
 
-    Such a gather becomes a part that lacks the children that never started, so the replay submits them again.
+    It is replaced by parts that lack the children that never started, so the replay submits those again.
     """
     inherited = records.inherited(edits)
     waiting = [entry for entry in step_records.decode(inherited) if entry.kind is Kind.GATHER and entry.last is None]
@@ -221,7 +225,8 @@ def replay_steps_status(source_id: str, edits: Edits) -> Steps:
 def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
     records = Records(source_id)
     copies = _records_for_replay(source_id, records, edits)
-    if any(not step.step_id for step in copies):  # These were not counted toward the original's limits.
+    # Unsaved records were not checked against the size of a WebSocket frame when the original ran.
+    if any(not step.step_id for step in copies):
         _require_room_in_frame(copies, "steps")
     if edits.signal is not None and edits.signal.payload is not None:
         name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload

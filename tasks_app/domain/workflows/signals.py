@@ -24,7 +24,7 @@ from tasks_app.wire.strict_json import canonical, parse_document
 def signal(
     principal: Principal, task_id: str, name: str, payload: str, *, key: str, actor: Actor, reason: str | None = None
 ) -> None:
-    """Records a signal, whose `payload` is JSON text. The signal of a replayed task goes to its latest replay."""
+    """`payload` is JSON text. The signal of a replayed task goes to its latest replay."""
     content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
     identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
@@ -35,7 +35,7 @@ def signal(
     def run(tx: Tx) -> None:
         nonlocal has_recorded
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
-        # This waits for an uncommitted request with the same key, on the engines whose locking read would not.
+        # This waits for an uncommitted request with the same key. On some databases, the locking read below would not.
         idempotency_locks.acquire(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
         earlier = records.select_for_update().first()
         is_key_free = earlier is not None and _was_discarded(earlier, task_id, name)
@@ -109,10 +109,7 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
 
 
 def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int) -> None:
-    """Enforces the limits on signals that the task does not wait for yet.
-
-    Steps and signals reach a worker in one frame. These limits keep room in it for steps and awaited signals.
-    """
+    """Limits the signals that the task does not wait for yet, to keep room in the frame for steps and awaited ones."""
     advice = "send this signal again when the task waits for it"
     count = task_steps.counts[StepState.SIGNAL]
     if count >= SIGNALS_MAX:

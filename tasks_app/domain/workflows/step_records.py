@@ -1,6 +1,6 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-The SDK uses these names and results:
+`decode` groups the records into `Entry` objects, for display and replays. The SDK uses these names and results:
 
     NAME                      {"until": ...}, a sleep or the timeout of a signal wait; `wait_kind` says which
     NAME:over                 the signal wait NAME timed out
@@ -68,8 +68,8 @@ class Entry:
     until: datetime | None = None
     parent_id: str | None = None  # of a gather's children; for a replay, this is the original task
     child_ids: tuple[str, ...] = ()
-    matched_loosely: bool = False  # a later attempt passed other UUIDs or timestamps to this gather
-    error: str = ""  # the class and message of an exception
+    matched_loosely: bool = False
+    error: str = ""
     signals: tuple[str, ...] = ()  # the one that was received, or else all that the wait is for
 
 
@@ -91,7 +91,7 @@ def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
 
 
 def conceal(steps: Iterable[Step]) -> None:
-    """Remove from a task's records, without saving them, the results and exceptions that may quote its payload."""
+    """Hides, in memory, the results and exceptions in a sensitive task's records, which may quote its payload."""
     for entry in decode(steps):
         if entry.kind is Kind.EXCEPTION:
             exception = {"classes": [entry.error.partition(":")[0]], "message": ""}

@@ -5,8 +5,6 @@ Workers report these events:
 - BEGUN: a once-only step is about to start. Its work starts after the commit, and it is open until it has an outcome.
 - DONE: the step completed with this result. A repeatable step reports only this event.
 - UNDONE: the step definitely had no effect, so it may run again. Its row stays, but readers leave it out.
-
-A starting attempt receives all steps and signals of its task in one WebSocket frame, which limits their total size.
 """
 
 import json
@@ -37,7 +35,8 @@ CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
 _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX
-_OUTCOMES_SUFFIX = ":ended"  # of the step in which the SDK keeps a copy of the outcomes of a gather's children
+# ends the name of an *outcome copy*, a step that caches the outcomes of a gather's children
+_OUTCOMES_SUFFIX = ":ended"
 FINISHED = (StepState.DONE, StepState.SIGNAL)
 FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
 
@@ -51,10 +50,9 @@ class StepRefused(Exception):
 
 
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
-    """Records the step events that workers report, in one transaction, and returns a result for each.
+    """Records the events in one transaction. `wait` says whether to wait for locked tasks.
 
-    The answer is RECORDED, ALREADY (this attempt has reported it before), LOST (the attempt no longer owns the task) or
-    INVALID. `wait` says whether to wait for tasks that another transaction has locked.
+    Each answer is RECORDED, ALREADY (a repeat), LOST (the attempt no longer owns the task) or INVALID.
     """
     if not items:
         return []
@@ -89,7 +87,9 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
         if may_be_repeat:
             in_doubt.add(row.task_id)
             results.append(Result(item.ref.attempt_id, Answer.LOST))
-        else:  # The answer tells of a cancel, because the message `cancel` may arrive after the next step has begun.
+        # The answer reports a cancel too, because the message `cancel` may reach the worker after its next step has
+        # begun.
+        else:
             results.append(Result(item.ref.attempt_id, answer, cancel_requested=row.cancel_requested_at is not None))
         if answer is Answer.RECORDED:
             event = EventType(f"STEP_{item.event.value}")
@@ -204,11 +204,7 @@ class TaskSteps:
         return step
 
     def _make_room(self, added_bytes: int, *, is_new: bool) -> None:
-        """Drops copies of children's outcomes if a step would exceed the limits, and fits without them.
-
-        If such a copy is missing, a worker reads the outcomes again. If all of them would not be enough, none is
-        dropped.
-        """
+        """Drops outcome copies, if that lets a step fit within the limits. A worker then reads the outcomes again."""
         added_steps = 1 if is_new else 0
         excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + added_steps - STEPS_MAX
         excess_bytes = self.sizes[StepState.DONE] + added_bytes - STEP_RESULTS_BYTES_MAX
@@ -223,7 +219,7 @@ class TaskSteps:
 
     @property
     def _outcome_copies(self) -> list[_Step]:
-        """The steps that are copies of children's outcomes, in the order in which to drop them.
+        """The outcome copies, in the order in which to drop them.
 
         The largest come first. Those with a failure come last, because a child's replay can change its outcome.
         """
@@ -238,7 +234,7 @@ class TaskSteps:
         return self.copies
 
     def _require_budget(self, added_bytes: int, *, is_new: bool) -> None:
-        """Signals do not count, because other clients send them. They have their own limits."""
+        """Enforces the limits on steps. Signals do not count, because other clients send them, and have their own."""
         if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
             raise StepRefused(LIMIT, f"a task can have at most {STEPS_MAX} steps")
         if self.sizes[StepState.DONE] + added_bytes > STEP_RESULTS_BYTES_MAX:
@@ -309,7 +305,7 @@ def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Tas
 
 
 def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any]]:
-    """Returns the columns of each task that change with its steps."""
+    """Writes the changed steps, and returns the columns of each task that change with them."""
     changed = [task for task in tasks if task.changed]
     values_of = attrgetter(*_COLUMNS)
     rows = [values_of(task.steps[name]) for task in changed for name in sorted(task.changed)]
@@ -331,7 +327,10 @@ def status_of(states: Container[str]) -> Steps:
 
 
 def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
-    """Only a worker that supports steps may resume a task that has some, so the task moves to `with_steps`."""
+    """Only a worker that supports steps may resume a task that has some.
+
+    Claims select by handler, so such a task moves to a second row of its handler, which has `with_steps` set.
+    """
     if row.steps == status:
         return {}
     changes: dict[str, Any] = {"steps": status.value}

@@ -1,13 +1,14 @@
 """Finds the descendants that a cancel covers, one generation at a time (docs/internals/decisions/workflows.md).
 
 The walk leaves out two kinds of task, together with their own descendants: a child that undoes its parent's work, and a
-debounced task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls.
+debounced task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls from
+the task's *merge*, the record of the calls that share it. A replay *continues* its original if it has inherited the
+original's children, which are still linked to the original.
 
 A walk that runs out of time stores the rest of its generation as a *remainder*, and the next call continues there. A
 remainder only saves reading, so it is harmless to lose one.
 
-A large cancel must end the blockers last. They are running tasks, tasks that have a resource key's permit, and tasks
-with later ones in their sequence.
+The blockers are running tasks, tasks that have a resource key's permit, and tasks with later ones in their sequence.
 """
 
 import json
@@ -42,8 +43,8 @@ ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND  # after this time, a cancel's 
 
 
 class Root(NamedTuple):
-    follows_replays: bool  # The replay of a descendant is one level below its original.
-    tags: tuple[str, ...]  # The cancel also means every call with one of these.
+    follows_replays: bool  # whether the replays of descendants are covered too
+    tags: tuple[str, ...]  # The calls with one of these tags are withdrawn too.
 
 
 class Member(NamedTuple):
@@ -166,7 +167,10 @@ class TreeWalk:
         return members
 
     def _withdraw(self, merged: Mapping[str, tuple[str, str]]) -> tuple[set[str], dict[str, str]]:
-        """`merged` has each task's merge and root. Returns the shared tasks that other calls want, and the others."""
+        """Withdraws the tree's calls. `merged` maps each task to the IDs of its merge and its root.
+
+        Returns the shared tasks that other calls still want, and the others with their roots.
+        """
 
         def withdraw(task_ids: Sequence[str], tx: Tx) -> None:
             for task_id in task_ids:

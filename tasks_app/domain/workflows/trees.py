@@ -1,11 +1,10 @@
 """Cancels tasks together with their descendants (docs/internals/decisions/workflows.md).
 
-A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
-passes: the first leaves out the blockers, and the second cancels them. A pass reads each generation of descendants only
-after it has handled the parents, so it misses no child.
+A large cancel takes many transactions, and its two passes keep it from starting a task that it has yet to reach. A pass
+reads each generation of descendants only after it has handled the parents, so it misses no child.
 
 A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*,
-which makes admission cancel such a child on arrival.
+which cancels such a child when it is submitted.
 """
 
 import json
@@ -35,11 +34,11 @@ from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 BATCH_TASKS_MAX: Final = 200
 REFUSED_IDS_MAX: Final = 500
-_TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later children are canceled on arrival
+_TREE_MARK: Final = "tree"  # a key in the data of a CANCEL_REQUESTED event
 
 
 class Scope(Enum):
-    """What a cancel covers, from the narrowest to the widest."""
+    """What a cancel covers, from the narrowest to the widest. This is unrelated to a principal's scope."""
 
     TASK = auto()  # the task alone; a flow counts as CHILDREN
     CHILDREN = auto()  # also the descendants that exist now
@@ -62,14 +61,14 @@ class Cancel:
     actor: Actor
     reason: str | None = None
     scope: Scope = Scope.TASK
-    revision: int | None = None  # the revision that the task must have; None accepts any
+    revision: int | None = None  # None accepts any
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
-    names_original: bool = False  # `revision` is that of the task's original, and has been checked.
+    names_original: bool = False  # The caller named the task's original, whose `revision` has been checked.
     spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
-    requires_unfinished: bool = False  # The cancel of a tree is refused if all its tasks had ended in another way.
-    calls: Calls = field(default_factory=Calls)  # If it names any, the task is spared while other calls want it.
+    requires_unfinished: bool = False  # The cancel is refused if the whole tree had ended without being canceled.
+    calls: Calls = field(default_factory=Calls)  # the calls to withdraw; the task stays if others want it
 
     @property
     def covers_tree(self) -> bool:
@@ -81,7 +80,8 @@ class Cancellations:
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     errors: dict[str, OrbitError] = field(default_factory=dict)
     descendants: int = 0
-    refused: dict[str, set[str]] = field(default_factory=dict)  # by root: its unfinished descendants outside the scope
+    # by root: descendants in queues the principal may not use
+    refused: dict[str, set[str]] = field(default_factory=dict)
     spared: set[str] = field(default_factory=set)  # the roots that were left alone, together with their descendants
     too_late: dict[str, OrbitError] = field(default_factory=dict)  # the roots that had ended without being canceled
     reached: set[str] = field(default_factory=set)  # the roots with a descendant that is unfinished or canceled
@@ -117,9 +117,9 @@ def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> Cancellat
 def cancel_tasks(
     principal: Principal, cancels: Mapping[str, Cancel], *, is_over: Callable[[], bool] = lambda: False
 ) -> Cancellations:
-    """Cancels the named tasks. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
+    """Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
 
-    The cancel of a task that was replayed applies to its latest replay, and has the results of that replay.
+    The cancel of a task that was replayed applies to its latest replay.
     """
     replayed = _replay_chains(principal, cancels)
     roots = {task_id: cancel for task_id, cancel in cancels.items() if task_id not in replayed}
@@ -148,7 +148,10 @@ def cancel_tasks(
 
 
 def _replay_chains(principal: Principal, cancels: Mapping[str, Cancel]) -> dict[str, list[str]]:
-    """A task whose revision does not match is left out, so that the check under its lock refuses the cancel."""
+    """Maps each replayed task to a list of itself and its successive replays.
+
+    A task whose revision does not match is left out, so that the check under its lock refuses the cancel.
+    """
     replayed = []
     for batch in in_batches([task_id for task_id, cancel in cancels.items() if not cancel.spares_root]):
         rows = with_ids(Task, batch).filter(replayed_as__isnull=False).values_list("pk", "namespace_id", "revision")
@@ -182,7 +185,8 @@ def cancel_of_late_child(parent: TaskRow | None) -> StandingCancel | None:
     request = _latest_request(parent)
     if _TREE_MARK not in request:
         return None
-    # The cancel takes the form of a standing cancel, so that admission treats both alike. It needs no criteria.
+    # A standing cancel is a stored bulk cancel, which also cancels tasks as they are submitted. In that form, this one
+    # takes the same path.
     return StandingCancel(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 
@@ -277,11 +281,11 @@ class _Pass:
             if row.state in FINAL_STATES and row.state is not TaskState.CANCELED:
                 message = f"a task that is {row.state.value} cannot be canceled"
                 done.too_late[task_id] = wrong_state(row, "cannot be canceled", message)
-            # A spared root that was already asked to stop still takes part, so that the request can get the tree mark.
+            # Despite `spares_root`, a root that was already asked to stop takes part, so that it can get the tree mark.
             if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
         done.spared = self._spared_roots(rows)
-        # A spared task has its outcome in the final pass, which a filter makes over the same task again.
+        # A spared task gets its outcome in the second pass, in which the caller's filter selects it again.
         done.outcomes |= {task_id: Outcome.DEFERRED for task_id in done.spared if not self._cancels[task_id].is_final}
         rows = [row for row in rows if row.task_id not in done.spared]
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)
@@ -291,8 +295,8 @@ class _Pass:
     def _spared_roots(self, rows: Sequence[TaskRow]) -> set[str]:
         """Withdraws the cancels' calls, and returns the locked roots that must not be canceled.
 
-        Those are the tasks that other calls want, and the children that a tag or a parent selects but that undo its
-        work.
+        Those are the tasks that other calls want, and the children that undo their parent's work, unless the cancel
+        names them by reference.
         """
         calls_by_task = {
             row.task_id: self._cancels[row.task_id].calls
@@ -330,7 +334,6 @@ class _Pass:
             with_descendants = {row.task_id for row in rows if cancels[row.task_id].scope is not Scope.TASK}
             parents_last = {task_id for task_id, cancel in self._cancels.items() if cancel.is_resumable}
             cancelable = [row for row in rows if row.state in CANCELABLE]
-            # This also keeps the blockers from being woken before the second pass.
             blockers = defer_blockers(ledger, cancelable, with_descendants=with_descendants, parents_last=parents_last)
         outcomes = dict.fromkeys(blockers, Outcome.DEFERRED)
         for row in rows:

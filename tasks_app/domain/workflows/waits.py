@@ -25,7 +25,7 @@ from tasks_app.rules.attempt_items import ErrorReport, Wait, error_json
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import EventType, Lane, Steps, TaskState
 
-# A task that restarts this often without progress is throttled, with exponential backoff between these intervals.
+# A task is throttled after this many restarts without progress, with exponential backoff between these intervals.
 IDLE_RESTARTS_FREE: Final = 5
 _FIRST_INTERVAL_US: Final = 100 * US_PER_MS
 _LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
@@ -149,7 +149,7 @@ def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
 
 
 def current(row: TaskRow) -> models.Wait | None:
-    """Returns the wait that a locked task is in, if any. A retry or a snooze, in the lane BACK_OFF, is not a wait."""
+    """The task must be locked. A retry or a snooze, in the lane BACK_OFF, is not a wait."""
     if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
         return None
     return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()

@@ -30,9 +30,9 @@ from tasks_app.states import Policy
 from tasks_app.wire.json_fields import error_of, read_structure
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
-# The members of a submission that are refused as unknown in a plan's task. `available_at` and `debounce` would set the
-# start time, which is the schedule's job. The parent's members and `restore_token` come from one run of another task,
-# which a plan cannot refer to. A `sensitive` payload must be erased, but a plan keeps its payload for good.
+# The members of a submission that a plan's task must not have. `available_at` and `debounce` would set the start time,
+# which is the schedule's job. The parent's members and `restore_token` come from one run of another task, which a plan
+# cannot refer to. A `sensitive` payload must be erased, but a plan keeps its payload for good.
 TASK_MEMBERS_UNKNOWN: Final = (
     "available_at",
     "debounce",

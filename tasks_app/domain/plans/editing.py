@@ -1,6 +1,9 @@
 """Replaces the definition of a plan in one step, for the admin site's form or by the plan's name.
 
 A plan that is declared in code cannot be edited, because its workers would undo the edit.
+
+Changes from an outbox can arrive out of order. So each schedule stores the *position* in the outbox of its latest
+change, and an earlier one is ignored.
 """
 
 import hashlib
@@ -25,7 +28,7 @@ _COLUMNS = ("schedule_id", "outbox_id", "outbox_position", "written_at", "update
 
 
 def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revision: int, actor: Actor) -> Plan:
-    """Stores the definition as a version and activates it, in one transaction. Does nothing if it is active already."""
+    """Does nothing if the definition is active already."""
 
     def run(tx: Tx) -> Plan:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -55,8 +58,7 @@ def set_by_name(
 ) -> Plan:
     """Creates the plan, or replaces its definition and keeps its pause. Idempotent.
 
-    `own_options` names the members of its task that do not follow the code. `first` runs in the transaction before any
-    lock, and prevents the change if it raises.
+    `first` runs in the transaction before any lock, and prevents the change if it raises.
     """
     own_text = None if own_options is None else json.dumps(sorted(own_options))
 
@@ -127,7 +129,7 @@ class Overtaken(Exception):
 
 
 def advance_position(namespace_id: str, plan_names: Collection[str], position: Position, tx: Tx) -> None:
-    """Locks the schedule's position until the end of the transaction, and moves it to this change. Raises Overtaken.
+    """Locks the schedule's position, and moves it to this change. Raises Overtaken.
 
     Each of the plan's current and former names has a position, so that the order survives the renaming of its task.
     """

@@ -40,7 +40,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import Action
 
 PLANS_PER_PASS: Final = 50
-TURN_SECONDS: Final = 0.1  # after this time, plans that have become due in the meantime get a turn
+TURN_SECONDS: Final = 0.1
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5
 _failing: FailureBackoff[str] = FailureBackoff("plan")
@@ -70,8 +70,9 @@ class _DuePlan:
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     """Fires up to `limit` due plans, round robin by application. Unless it returns 0, call it again at once.
 
-    If an application floods this server, its plans that fire more than once a minute are *throttled*: only the most
-    overdue one fires, and it is not counted. A failing plan is logged and retried later, and blocks no others.
+    An application is *flooding* if it sends more requests than this server can queue. Its plans that fire more than
+    once a minute are then *throttled*: only the most overdue one fires, and it is not counted. A failing plan is logged
+    and retried later, and blocks no others.
     """
     fired_count = 0
     end = time.monotonic() + TURN_SECONDS
@@ -178,7 +179,7 @@ class _NotFired:
 def _fire(plan: _DuePlan, *, seconds: float) -> None:
     """Submits a task for each of the plan's due times, and stores the next fire time.
 
-    After `seconds`, the times that can be caught up later are left for the plan's next turn.
+    After `seconds`, the times that can be caught up later are left for the next call.
     """
     with reading() as tx:
         if tx.row("SELECT next_fire_at FROM orbit_plan WHERE plan_id = %s", [plan.plan_id]) != (plan.next_fire_at,):
@@ -200,7 +201,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
             result = _fire_one(principal, plan, at, then=due_times if is_only_one else None)
             if isinstance(result, _NotFired):
                 not_fired.append(result)
-            elif result is not None and is_only_one:  # The task's transaction has set the next fire time.
+            elif result is not None and is_only_one:
                 return
     except _Superseded:
         return
@@ -230,7 +231,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
     except _Overlapping, UniqueKeyHeld:
         return _NotFired(at, FiringStatus.SKIPPED)
     except Unavailable:
-        raise  # nothing is recorded: the next pass retries with the same identity
+        raise  # Nothing is recorded, so the next pass tries again with the same idempotency key.
     except IdempotencyConflict:
         return None  # This time already has a task, from the version that was active until a moment ago.
     except IntegrityError as error:
@@ -255,7 +256,7 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | N
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
-    """Locks a plan and returns its active version and next fire time. Uses raw SQL because it runs for every firing."""
+    """This uses raw SQL, because it runs for every firing."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{tx.dialect.for_update()}"
     return tx.row(sql, [plan_id]) or (None, None)
 

@@ -25,7 +25,7 @@ MOVES_MAX: Final = 250  # in one sync, which holds the namespace's lock; the nex
 
 
 def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[DeclaredTask], history: History) -> list[str]:
-    """Moves the outdated plans, and returns their names. The caller holds the lock on the namespace's row."""
+    """Returns the names of the moved plans. The caller holds the lock on the namespace's row."""
     changed = {}
     for name, past in history.items():
         is_former_name = past.handler != name
@@ -78,7 +78,7 @@ def _outdated(
 
 
 def _usable_queue_ids(caller: Principal) -> dict[str, str]:
-    """Returns the IDs of the queues in the caller's scope, by name and by ID, because a task may declare either."""
+    """Both names and IDs are keys, because a task may declare either."""
     queue_ids = {}
     for queue_name, queue_id in queues_by_name(caller.namespace_id).items():
         if caller.in_scope(queue_id):

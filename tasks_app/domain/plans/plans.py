@@ -53,8 +53,6 @@ class PlanView:
 
 
 def create(principal: Principal, name: str, definition: PlanDefinition, *, actor: Actor) -> PlanView:
-    """Creates a plan with version 1 active. AlreadyExists has the existing `plan_id`."""
-
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         require_name("name", name)
@@ -129,7 +127,7 @@ def next_version(plan: Plan) -> int:
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
-    """Activates a version; its intervals count from now. Does nothing if it is active already."""
+    """Its intervals count from now. Does nothing if the version is active already."""
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -186,7 +184,7 @@ def is_due(tx: Tx, plan: Plan) -> bool:
 
 
 def pause(principal: Principal, plan_id: str, *, note: str | None, actor: Actor) -> PlanView:
-    """Pauses a plan. Fire times during the pause are not caught up. Pausing again replaces the note."""
+    """Fire times during the pause are not caught up. Pausing again replaces the note."""
     return _pause_or_resume(principal, plan_id, paused=True, note=note, actor=actor)
 
 
@@ -236,7 +234,7 @@ def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> Non
 
 
 def require_queue(principal: Principal, definition: PlanDefinition) -> None:
-    """Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile."""
+    """If the definition becomes active, the caller must lock the namespace first, so that nobody deletes the queue."""
     queue_id, field = definition.task.queue_id, f"{definition.task.path}.queue_id"
     own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(own, "no such queue", field=field)
@@ -250,7 +248,7 @@ def lock_namespace(namespace_id: str) -> Namespace:
 
 
 def lock_max_plans(namespace_id: str) -> int | None:
-    """The lock stops concurrent requests from exceeding the limit."""
+    """Locks the namespace, so that concurrent requests cannot exceed the limit, and returns the limit."""
     return lock_namespace(namespace_id).max_plans
 
 
@@ -281,7 +279,6 @@ def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> Non
 
 
 def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:
-    """Returns the first fire time after `now_us`, or None. Intervals count from `anchor`."""
     try:
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
@@ -337,7 +334,7 @@ def _definition(plan_id: str, version: int) -> PlanDefinition | None:
 
 
 def read_stored(raw: str) -> PlanDefinition | None:
-    """Parses a stored definition. Returns None if it is corrupt or was written by a later release.
+    """Returns None if the definition is corrupt or was written by a later release.
 
     Such a plan is still listed and can be paused. It fires again once a readable version is active.
     """
@@ -449,7 +446,7 @@ def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinitio
 
 
 def unfinished_task(tx: Tx, plan_id: str) -> tuple[str, str] | None:
-    """Returns (task_id, state) of a recent unfinished task of the plan, preferring an UNKNOWN one."""
+    """Returns the ID and state of a recent unfinished task, preferably an UNKNOWN one."""
     states = sorted(state.value for state in UNFINISHED)
     return tx.row(
         "SELECT t.task_id, t.state FROM (SELECT task_id FROM orbit_plan_firing WHERE plan_id = %s AND task_id IS NOT"

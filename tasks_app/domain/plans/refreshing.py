@@ -4,8 +4,7 @@ An option can be a function of the plan's arguments, so only a worker can comput
 source's newest worker some plans (`to_refresh`), and its next sync brings their options (`refresh`). The caller holds
 the lock on the namespace's row.
 
-A plan's *own* options are those that its caller chose, and they stay. If the caller has not named them, they are the
-ones in which the plan differs from the code when it is first refreshed.
+If a plan's caller has not named its own options, they are those in which it differs from the code at its first refresh.
 """
 
 import json
@@ -97,7 +96,7 @@ def _apply(
 
 
 def to_refresh(caller: Principal, worker_id: str, handlers: Collection[str], *, after: str) -> list[Outdated]:
-    # The answer has the plans' payloads. A worker would get those with each run anyway.
+    # The answer reveals the plans' payloads. That is allowed for a worker, which gets them with each run anyway.
     if not (caller.may(Action.PLANS_READ) or caller.may(Action.WORKERS_CONSUME)):
         return []
     outdated: list[Outdated] = []

@@ -19,14 +19,14 @@ from tasks_app import limits
 from tasks_app.contract import cron
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 
-TIMES_PER_CALL_MAX: Final = 5_000  # the most fire times that one call of `due` processes
+TIMES_PER_CALL_MAX: Final = 5_000
 
-# Otherwise `due` could keep all the times that it has processed for the next call, and would make no progress.
+# Otherwise `due` could defer every time that it has processed to its next call, and would make no progress.
 assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_CALL_MAX
 
 
 class Misfire(StrEnum):
-    SKIP = "SKIP"  # all of them are missed
+    SKIP = "SKIP"  # all late fire times are missed
     FIRE_ONCE = "FIRE_ONCE"  # the newest fires, the others are missed
     CATCH_UP = "CATCH_UP"  # the newest `catch_up_limit` fire, the others are missed
 
@@ -56,7 +56,7 @@ class Cron:
         return to_datetime(at).astimezone(cron.time_zone(self.timezone))
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
-        """Every fire time later than `after`, in order, until there is none within 50 years. Ignores `anchor`."""
+        """This ends when there is no fire time within 50 years."""
         last = after
         for at in self._moments_after(after):
             # During a repeated hour, the next local time can map to an instant that has already passed.

@@ -21,7 +21,7 @@ UNUSED_SETS_KEPT: Final = 1_000  # of a namespace
 
 
 def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str) -> bool:
-    """Records that the worker is running with the set whose hash is `digest`. Returns whether that set is in effect."""
+    """Returns whether the worker's set, whose hash is `digest`, is in effect."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     plan_set, is_new = PlanSet.objects.get_or_create(
         namespace_id=namespace_id, source=source, digest=digest, defaults={"created_at": to_datetime(tx.now_us)}
@@ -33,7 +33,7 @@ def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str)
     if is_new:
         _prune_unused_sets(namespace_id)
     running = workers.filter(plan_set__source=source, expires_at__gt=to_datetime(tx.now_us))
-    return not running.filter(plan_set_id__gt=plan_set.pk).exists()  # A set that was first seen later has a higher ID.
+    return not running.filter(plan_set_id__gt=plan_set.pk).exists()
 
 
 def is_newest_worker(tx: Tx, namespace_id: str, source: str, worker_id: str) -> bool:
@@ -43,7 +43,7 @@ def is_newest_worker(tx: Tx, namespace_id: str, source: str, worker_id: str) -> 
 
 
 def withdraw(tx: Tx, namespace_id: str, worker_id: str) -> None:
-    """Records that the worker is stopping. Its plans remain until another worker declares a different set."""
+    """The stopping worker's plans remain until another worker declares a different set."""
     end = to_datetime(tx.now_us + STOP_GRACE_SECONDS * US_PER_SECOND)
     PlanSetWorker.objects.filter(namespace_id=namespace_id, worker_id=worker_id, expires_at__gt=end).update(
         expires_at=end

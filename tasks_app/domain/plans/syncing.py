@@ -1,7 +1,7 @@
 """Makes the stored plans of a source equal to those that its code declares, in one transaction.
 
-A rename creates a new plan, which inherits from the former one. The former plan's row stays, because the code of a
-rollback knows only the former name.
+A rename creates a new plan, which inherits the pause and the fire times of the former one, its *predecessor*. The
+former plan's row stays, because the code of a rollback knows only the former name.
 """
 
 import hashlib
@@ -32,10 +32,7 @@ Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
 
 @dataclass(slots=True)
 class Synced:
-    """The result of a sync.
-
-    `conflicts` are the declared plans that were left out, because another source or a run-time plan has the name.
-    """
+    """`conflicts` are the declared plans that were left out, because another source or a run-time plan has the name."""
 
     in_effect: bool
     created: list[str] = field(default_factory=list)
@@ -75,7 +72,7 @@ def sync(
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
-    `options_digest` stands for the options of the `tasks`. Only a worker that sends it gets plans to refresh.
+    `options_digest` is a hash of the options of the `tasks`. Only a worker that sends it gets plans to refresh.
     """
 
     def run(tx: Tx, *, fire_first: bool) -> Synced:

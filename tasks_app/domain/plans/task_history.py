@@ -29,10 +29,7 @@ History = Mapping[str, Past]  # by each current or former name of a task
 
 
 def record(namespace_id: str, source: str, digest: str, tasks: Sequence[DeclaredTask]) -> History:
-    """Adds the tasks of the set in effect to the history, and returns it.
-
-    The caller holds the lock on the namespace's row.
-    """
+    """Adds the tasks of the set in effect to the history. The caller holds the lock on the namespace's row."""
     sets = PlanSet.objects.filter(namespace_id=namespace_id, source=source)
     with_history = sets.exclude(tasks=None)
     stored_digest, stored_text = with_history.values_list("digest", "tasks").first() or (None, None)
@@ -54,7 +51,7 @@ def _with_tasks(before: History, tasks: Sequence[DeclaredTask]) -> History:
 
 
 def _current_names(before: History, tasks: Sequence[DeclaredTask]) -> dict[str, str]:
-    """Maps each known name of a declared task to the task's current name. Each rule overrides those before it."""
+    """Maps each known name of a task to its current one. Each rule overrides those before it."""
     declared = {task.handler: task for task in tasks}
     current = {}
     # Suppose that the task "new" was declared with the alias "old". If "old" is now declared as a task, the code has

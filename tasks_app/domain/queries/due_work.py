@@ -1,13 +1,12 @@
 """Tells a worker which handlers have READY tasks, and whether anything is left for it if it runs with `--burst`.
 
-The worker exits when the answer is NOTHING, so that answer must not miss work that is on its way. There are two races:
+With that option, the worker exits when the answer is NOTHING, so that answer must not miss work that is on its way.
+There are two races:
 
 - A task can move from one kind of work to another, for example when a sweep makes it ready. Separate queries could miss
   it in both places, so one statement checks every kind.
 - The clock is read before that statement. A row that is written in between may be due at once, but later than the time
   that was read. So some filters also match a row that was already due when it was written.
-
-The list of handlers reads one row of an index per handler and lane.
 """
 
 from collections.abc import Collection, Sequence
@@ -37,7 +36,7 @@ from tasks_app.states import Lane, TaskState
 
 
 class Due(Enum):
-    """The kinds of work. The first one that exists is reported."""
+    """The first kind that exists is reported."""
 
     TASKS = "TASKS"  # The worker runs a task, or can start one as soon as the limits allow.
     MAINTENANCE = "MAINTENANCE"  # A server has yet to fire a schedule, sweep a task or wake a parent.
@@ -165,7 +164,10 @@ def page_of_ready_handlers(
 
 
 def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
-    """The recursive form also returns rows whose `handler_ref` is -1 or NULL, which the caller's join drops."""
+    """Selects each queue's handlers that have READY tasks, reading one index row for each handler and lane.
+
+    The recursive form also returns rows whose `handler_ref` is -1 or NULL, which the caller's join drops.
+    """
     ready = f"orbit_task t{tx.dialect.force_index('task_to_claim')} WHERE t.state = 'READY'"
     in_queues = f"queue_id IN ({placeholders(queue_ids)})"
     lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in Lane.values)
@@ -179,7 +181,6 @@ def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
             f" {join} orbit_handler own ON own.namespace_id = q.namespace_id WHERE {in_queues}"
             f" AND ({in_lane} LIMIT 1) = 1 AND ({in_lane} AND t.handler_ref = own.handler_ref LIMIT 1) = 1"
         )
-    # The walk skips from each handler to the next with one seek.
     following = (
         f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"
         " AND t.handler_ref > w.handler_ref ORDER BY t.handler_ref LIMIT 1"

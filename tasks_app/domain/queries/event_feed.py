@@ -1,16 +1,17 @@
 """Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
 
-To *sequence* an event is to give it a position, and the *head* is the last position given. The next reader of the feed
-does that after the event's commit, while locking the namespace's `EventHead`. So an event that commits late gets a
-later position, and is still read (docs/internals/decisions/history.md).
+To *sequence* an event is to give it a position, and the *head* is the last position given. Both words are unrelated to
+sequences of tasks. The next reader of the feed sequences an event after its commit, while locking the namespace's
+`EventHead`. So an event that commits late gets a later position, and is still read
+(docs/internals/decisions/history.md).
 
 A feed that nobody has read can have a long history of unsequenced events. So a reader that wants only new events gets a
 time, `since`, and sequences and reads only the events from then on. A `since` of 0 means all events.
 
-Retention does not delete in the feed's order, so a position alone cannot show whether a reader has missed an entry. A
-new reader would pass the places of entries that were deleted before it began. Each reader therefore has a time,
-`complete_from`, and has missed only the deleted entries from after that time which it had not reached. A
-`complete_from` of 0 covers all entries.
+An *entry* of the feed is an event or a change of an operation intent. Retention does not delete entries in the feed's
+order, so `FeedPruning` records the newest deleted ones, and `has_missed` tells a reader if it had yet to get one.
+Entries from before the reader's time `complete_from` do not count, or a new reader would have missed all that were
+deleted before it began. A `complete_from` of 0 covers all entries.
 """
 
 from collections import defaultdict, deque
@@ -44,10 +45,7 @@ _US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
 
 
 class Place(NamedTuple):
-    """Where a reader continues: after `position`, and without the events from before the time `since`.
-
-    The time is needed because an old event that the reader skipped can get a later position.
-    """
+    """Where a reader continues. `since` is needed because an old event that it skipped can get a later position."""
 
     position: int
     since: int = 0
@@ -66,11 +64,11 @@ def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None
 
 
 def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -> FeedPage:
-    """Returns up to `limit` events after position `after` that the credential may see, and none from before `since`.
+    """Returns the events after position `after` that the credential may see.
 
     Positions are assigned only if the events that already have one do not fill the page, so a lagging reader takes no
     locks. An empty page means the end of the feed, unless the credential sees fewer than one event in `SEQUENCE_BATCH *
-    ROUNDS_MAX`. In that case the client continues from `next_position`.
+    ROUNDS_MAX`. The client then continues from `next_position`.
     """
     page = _page(principal, Place(after, since), limit)
     for _ in range(ROUNDS_MAX):
@@ -133,7 +131,7 @@ def start_at(namespace_id: str, at_us: int) -> Place:
 
 
 def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int) -> Place:
-    """Moves a place back to before the `entries` from that time on. Their IDs must begin with the time."""
+    """Moves a place back to before the `entries` from `at_us` on. Their IDs must begin with their time."""
     later = using_index(entries.filter(pk__gte=ids.id_floor(at_us), created_at__gte=to_datetime(at_us)), PRIMARY)
     first = later.aggregate(first=Min("position", filter=Q(namespace_id=namespace_id)))["first"]
     position = place.position if first is None else min(place.position, int(first) - 1)
@@ -307,13 +305,12 @@ class DeletedEntry(NamedTuple):
 
 
 def record_deleted_events(event_ids: Collection[str]) -> None:
-    """Records the deletion of events. Call it in that transaction, while they still exist."""
+    """Call it in the transaction that deletes the events, while they still exist."""
     rows = with_ids(Event, event_ids).values_list(*DeletedEntry._fields)
     record_deleted_entries(FeedEntryKind.EVENT, map(DeletedEntry._make, rows))
 
 
 def record_deleted_entries(kind: FeedEntryKind, entries: Iterable[DeletedEntry]) -> None:
-    """Records the deletion of entries. Call it in a transaction."""
     by_queue: dict[tuple[str, str], list[DeletedEntry]] = defaultdict(list)
     for entry in entries:
         by_queue[entry.namespace_id, entry.queue_id].append(entry)
@@ -331,7 +328,7 @@ def record_deleted_entries(kind: FeedEntryKind, entries: Iterable[DeletedEntry])
 
 
 def has_missed(principal: Principal, kinds: Collection[FeedEntryKind], place: Place, complete_from: int) -> bool:
-    """Returns whether an entry that the reader has yet to get is deleted. Call it after reading from `place`."""
+    """Call it after reading from `place`."""
     start = to_datetime(max(complete_from, place.since))
     # Nobody has read an entry that had no position.
     is_unread = Q(unsequenced_at__gt=start) | Q(position__gt=place.position, sequenced_at__gt=start)
@@ -342,15 +339,12 @@ def has_missed(principal: Principal, kinds: Collection[FeedEntryKind], place: Pl
 
 
 def complete_from_for_new_reader(namespace_id: str) -> int:
-    """Returns the `complete_from` of a reader that begins now.
-
-    It is well after the deleted entries, so that retention can go on while the reader catches up with the history.
-    """
+    """The time is well after the deleted entries, so that retention can go on while the reader catches up."""
     newest = FeedPruning.objects.filter(namespace_id=namespace_id).aggregate(Max("sequenced_at"), Max("unsequenced_at"))
     times = [from_datetime(time) for time in newest.values() if time is not None]
     return max(*times, start_of_day(database_now_us())) if times else 0
 
 
 def start_of_day(at_us: int) -> int:
-    """Rounds a time down. Cursors hold `complete_from`, so an event then has the same cursor for a day's readers."""
+    """Cursors contain `complete_from`. With this rounding, an event has the same cursor for all readers of one day."""
     return at_us - at_us % _US_PER_DAY

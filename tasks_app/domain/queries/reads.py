@@ -59,7 +59,7 @@ class TaskView:
 
     @property
     def restore_token(self) -> int | None:
-        """The time that marks this task's follow-up tasks as possibly run before a restore, or else None."""
+        """The restore token that this task's follow-up tasks must carry, if they may have run before a restore."""
         return token_after_ending(
             self.restored_at,
             self.recovered_at,

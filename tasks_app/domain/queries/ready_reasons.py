@@ -16,10 +16,7 @@ from tasks_app.states import LEASED, TaskState
 
 
 def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
-    """Maps the ID of each READY task to what keeps it from starting.
-
-    A task that only waits for its turn is left out.
-    """
+    """A task that only waits for its turn is left out."""
     ready = [task for task in tasks if task.state == TaskState.READY]
     if not ready:
         return {}

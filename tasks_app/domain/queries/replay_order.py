@@ -43,7 +43,7 @@ def in_batches[T](items: Sequence[T], size: int = IDS_PER_QUERY) -> Iterator[Seq
 
 
 def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[str]]:
-    """Returns each task's children that did not succeed, or their latest replays, including its originals'."""
+    """Maps each task to its own and its originals' children that did not succeed, each as its latest replay."""
     originals = chains(task_ids, "replayed_from")
     children_by_parent: dict[str, list[str]] = defaultdict(list)
     parent_ids = {parent_id for chain in originals.values() for parent_id in chain}
@@ -75,7 +75,7 @@ def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
 
 
 def _depth_first(task_ids: Sequence[str], children: Mapping[str, Sequence[str]]) -> list[str]:
-    """Orders children first. It is not recursive, because a family of tasks can have any depth."""
+    """This is not recursive, because a family of tasks can have any depth."""
     ordered: dict[str, None] = {}
     unvisited = dict(children)
     stack = list(reversed(task_ids))

@@ -63,10 +63,7 @@ class Conditions:
 
 
 def conditions_of(principal: Principal, wanted: TaskFilter) -> Conditions | None:
-    """Returns the conditions for a filter, or None if no task can match.
-
-    The caller must add the conditions for the tag, the parent and the sequence.
-    """
+    """Returns None if no task can match. The caller must add the conditions for the tag, parent and sequence."""
     may_use_no_queue = principal.queue_scope is not None and not principal.queue_scope
     if wanted.queue_id is None and may_use_no_queue:
         return None
@@ -134,7 +131,7 @@ def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> lis
 
 
 def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
-    """Returns a condition that names all queues of the namespace, so that the index can seek the states in each."""
+    """Naming all queues lets the index seek the states in each."""
     queues_sql = "SELECT queue_id FROM orbit_queue WHERE namespace_id = %s"
     with reading() as tx:
         # With a subquery for the queues, MariaDB can seek only one state. For several, it would read all tasks of each

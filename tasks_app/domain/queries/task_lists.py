@@ -77,7 +77,6 @@ def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditio
 def _page_of_children(
     tx: Tx, principal: Principal, wanted: TaskFilter, conditions: Conditions, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
-    """With results, the page ends as soon as their size reaches `CHILD_RESULTS_BYTES_MAX`."""
     # The caller may name the parent by its reference. If no task has that reference, it is taken as the task's ID.
     id_or_reference = wanted.parent_task_id
     by_reference, reference_params = newest_task_query(principal.namespace_id, id_or_reference)
@@ -116,7 +115,7 @@ def _page_of_sequence(
     if wanted.tag is not None:
         task_conditions.append(has_tag(wanted.tag))
     task_matches, task_params = all_of(task_conditions)
-    # Unlike a join, this subquery makes the database read the places `p` first, and look up the task of each.
+    # Unlike a join, this subquery makes the database read the sequence's rows `p` first, and look up the task of each.
     lookup = f"SELECT CASE WHEN {task_matches} THEN 1 END FROM orbit_task t WHERE t.task_id = p.task_id"
     member_conditions: list[Query] = [("p.sequence_id = %s", [sequence]), (f"({lookup}) = 1", task_params)]
     if after is not None:

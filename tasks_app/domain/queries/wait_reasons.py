@@ -1,6 +1,7 @@
-"""Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
+"""Explains why a task is waiting: the first condition of a claim that is not met, and when or how it will be met.
 
-The rows are read separately and without locks, so the result may be out of date. Use it only for display.
+Each `by_` function checks some conditions, and returns None if they are met. The rows are read separately and without
+locks, so the result may be out of date. Use it only for display.
 """
 
 import json
@@ -30,7 +31,7 @@ _HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_conti
 
 
 class Reason(Enum):
-    """The reasons for waiting, in the order in which they are checked."""
+    """They are checked in this order."""
 
     SEQUENCE = "SEQUENCE"  # An earlier task of its sequence comes first.
     WAITS = "WAITS"  # It has suspended itself until a time, a signal or the end of its children.
@@ -45,7 +46,7 @@ class Reason(Enum):
     NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
     KEY_LIMIT = "KEY_LIMIT"
     KEY_START_RATE = "KEY_START_RATE"
-    APPLICATION_LIMIT = "APPLICATION_LIMIT"  # Each LIMIT is one on the number of running tasks.
+    APPLICATION_LIMIT = "APPLICATION_LIMIT"  # Each LIMIT is a `max_running`.
     QUEUE_LIMIT = "QUEUE_LIMIT"
     RESOURCE_KEY = "RESOURCE_KEY"
     START_RATE = "START_RATE"
@@ -125,7 +126,7 @@ def explain(task_id: str) -> Waiting | None:
 
 
 def holds_on(task: Task) -> list[Waiting]:
-    """Returns the current holds of the task's queue and fairness key, even if it waits for something else first."""
+    """These count even if the task waits for something else first."""
     now_us = database_now_us()
     holds = [_by_queue_hold(task, now_us)]
     gate = _key_gate_of(task)
@@ -135,7 +136,7 @@ def holds_on(task: Task) -> list[Waiting]:
 
 
 def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
-    """Makes no query if the task's handler, queue, namespace, application and resource key are loaded."""
+    """Checks pauses, holds, workers and limits. It makes no query if the task's related rows are loaded."""
     now_us, workers = conditions.now_us, conditions.workers
     pause = _by_pause(task, conditions.pause)
     if pause is not None:

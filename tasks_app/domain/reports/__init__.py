@@ -6,9 +6,9 @@ tasks. The caller of a function without a principal must have checked permission
 
 *Tallies* are event counts. A *span* is the time that one row of them covers, and a *period* is what a report shows.
 
-The indexes have no column for the priority, so queries derive it from a task's *advantage*:
+Under the priority policy STRICT, a higher priority always goes first, and `tier` is the negated priority. Under AGED,
+`tier` is 0, and a priority only gives a head start, the *advantage*. The indexes have no column for the priority, so
+queries derive it from this equation:
 
-    available_at - dispatch_at = (priority + tier) * AGED_STEP_SECONDS
-
-Under the policy STRICT, `tier` is the negated priority, and both sides are 0. Under AGED, `tier` is 0.
+    advantage = available_at - dispatch_at = (priority + tier) * AGED_STEP_SECONDS
 """

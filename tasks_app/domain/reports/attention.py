@@ -24,7 +24,7 @@ COUNTED_MAX: Final = 1000
 AGED_MAX: Final = 100  # tasks read at each end of a namespace's index, to find the oldest and the newest
 GROUPED_MAX: Final = 5000
 SILENT_NODE_SECONDS: Final = 30
-LATE_SECONDS: Final = 15  # work that has been due for this long counts as missed by maintenance
+LATE_SECONDS: Final = 15  # Sweeps and schedules that have been due for this long are `late`.
 FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
 FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")
 QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
@@ -34,10 +34,7 @@ Tenants = frozenset[str] | None  # application ids; None: all
 
 @dataclass(frozen=True, slots=True)
 class AttentionSummary:
-    """One kind of item that needs attention. `count` is at most `COUNTED_MAX + 1`.
-
-    `names` lists what is affected, worst first.
-    """
+    """`count` is at most `COUNTED_MAX + 1`. `names` lists what is affected, worst first."""
 
     count: int
     oldest_at: int | None
@@ -95,7 +92,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
 
 
 def count_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
-    """Only counts, so it reads no task row and runs a fixed number of queries."""
+    """Like `tasks_needing_attention`, but only counts, so it reads no task row and runs two queries."""
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants).values_list(
         "namespace_id", flat=True
     )
@@ -146,7 +143,7 @@ def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
 
 
 def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the servers without a recent heartbeat. `tenants` is ignored, because every server serves all tenants."""
+    """`tenants` is ignored, because every server serves all tenants."""
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
     return _summarize(silent, "heartbeat_at", names=("node_id",))
 
@@ -180,7 +177,7 @@ class QueueLoad(NamedQueue):
 
 @dataclass(frozen=True, slots=True)
 class Tier(NamedQueue):
-    """One line of a backlog: a queue's due, unclaimed tasks of one priority."""
+    """A queue's backlog of one priority. This is not the column `tier`."""
 
     priority: int
     waiting: int
@@ -211,10 +208,7 @@ def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
 
 
 def starving(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the priorities whose oldest due task has waited for `ORBIT_STARVATION_ALERT_MS`.
-
-    In a long queue, only the first tasks in the dispatch order are read, so that the dashboard stays fast.
-    """
+    """Finds the starving priorities (see `statistics.py`). For speed, only a long queue's first tasks are read."""
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
     starved: list[tuple[int, str]] = []
     is_minimum = False
@@ -279,7 +273,7 @@ def held_queues(tenants: Tenants = None) -> AttentionSummary:
 
 
 def held_keys(tenants: Tenants = None) -> AttentionSummary:
-    """Summarizes the keys on hold. No index has their times, so it reads keys only if their queue reports a hold."""
+    """No index has the times of holds, so keys are read only if their queue reports one."""
     now_us = database_now_us()
     queues = filter_by_tenants(Queue.objects.filter(keys_held_until__gt=now_us), "application_id", tenants)
     held = FairnessKey.objects.filter(queue_id__in=list(queues.values_list("pk", flat=True)), held_until__gt=now_us)

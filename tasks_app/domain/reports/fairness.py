@@ -11,7 +11,7 @@ from tasks_app.states import EventType
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """Shares are percentages of the total of all applications. `hour` holds the last hour's figures."""
+    """Shares are percentages of the total of all applications."""
 
     application: Application
     running_share: int

@@ -1,4 +1,7 @@
-"""Finds the sequences that a failed head has halted, and counts the tasks that wait in them."""
+"""Finds the sequences that a failed head has halted, and counts the tasks that wait in them.
+
+Each task of a sequence, including its head, has a *place*, a row of `SequencePlace`.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
@@ -63,7 +66,6 @@ def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
 
 
 def count_waiting(halted: QuerySet[TaskSequence], *, at_most: int | None = None) -> int:
-    """Each head has a place too, so the heads are subtracted."""
     heads = halted.count()
     places = _places(halted.order_by().values_list("pk", flat=True)).values("position")
     if at_most is not None:

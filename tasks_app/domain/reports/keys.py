@@ -28,10 +28,7 @@ _ACTIVE: Final = (TaskState.READY.value, TaskState.RESERVED.value, TaskState.RUN
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """The settings and the load of one fairness key.
-
-    `max_running` and `start_rate` are None if the queue's default applies. `running` includes reserved tasks.
-    """
+    """`max_running` and `start_rate` are None if the queue's default applies. `running` includes reserved tasks."""
 
     key: str
     weight: int
@@ -98,10 +95,7 @@ _long_queues: dict[tuple[str, int], _Ranking] = {}
 
 
 def busiest(queue: Queue, count: int) -> Busiest:
-    """Returns the `count` keys with the most ready and running tasks.
-
-    This counts every such task, so the counts of a long queue are cached.
-    """
+    """This counts every ready and running task, so the counts of a long queue are cached."""
     is_long = queue.unfinished > statistics.LONG_QUEUE
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()
     if ranking is None or not is_long or now >= ranking.valid_until:

@@ -47,7 +47,6 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
             retrying = all_retrying.get(queue.pk, _Counted())
             times = [at for at in (ready.oldest_at, waking.oldest_at) if at is not None]
             if ready.tasks > COUNTED_MAX:  # The count may not have reached the handler with the oldest task.
-                # `longest_waits` reads each handler's first tasks, and returns the oldest time by priority.
                 times += statistics.longest_waits(tx, queue.pk, now_us).values()
             due = ready.tasks + waking.tasks
             waits_by_queue[queue.pk] = QueueWaits(

@@ -6,7 +6,7 @@ from tasks_app.databases.transactions import Tx
 
 
 def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
-    """Yields each (lane, handler_ref, tier) that has READY tasks. Seeks in the index, so a backlog adds no cost."""
+    """Yields each (lane, handler_ref, tier). It skips through the index, so a backlog adds no cost."""
 
     def first(condition: str, *params: int) -> Sequence[int] | None:
         return tx.row(

@@ -3,9 +3,9 @@
 Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
 queue is therefore cached, so that counting takes at most a twentieth of the time.
 
-A priority is starving if one of its tasks has been due for too long, unless that task is *blocked* on purpose: its
-handler is paused, or its fairness key is paused or at a limit. Searching a whole queue is slow, so a few likely tasks
-are tried first, one from each group.
+A priority is *starving* if one of its tasks has waited for `ORBIT_STARVATION_ALERT_MS`, unless that task is *blocked*
+on purpose: its handler is paused, or its fairness key is paused or at a limit. Searching a whole queue
+(`_has_unblocked_task`) is slow, so one likely task from each group is tried first.
 """
 
 import time
@@ -30,7 +30,7 @@ from tasks_app.states import Lane, TaskState
 
 LONG_QUEUE: Final = 10_000
 CACHE_FACTOR: Final = 20  # a count is cached for this multiple of the time it took
-FRONT_ROWS: Final = 500  # tasks that `longest_waits` reads per lane, handler and tier
+FRONT_ROWS: Final = 500
 
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
@@ -41,23 +41,20 @@ SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked
 
 @dataclass(frozen=True, slots=True)
 class QueueStatistics:
-    """`backlog` and `oldest_waiting_ms` describe due tasks that no worker has claimed, by priority, highest first."""
+    """`backlog` and `oldest_waiting_ms` are by priority, highest first."""
 
     counts: Mapping[str, int]
     backlog: Mapping[int, int]
     oldest_waiting_ms: Mapping[int, int]
     starts_left: int | None
     next_start_at: int | None  # now, if a start is left
-    head_task_id: str | None  # the first READY task in claim order
-    backing_off: int  # the SCHEDULED tasks that have been tried before, and wait for their next try
+    head_task_id: str | None  # the first READY task in claim order, not a sequence's head
+    backing_off: int  # tasks that wait for a retry
     starving_priorities: Sequence[int]
 
 
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
-    """Returns the queue's statistics, with counts for the given states.
-
-    A queue can have millions of ended tasks, so name only the states that you need.
-    """
+    """A queue can have millions of ended tasks, so name only the `states` that you need counted."""
     budget = budget_of(queues.get(principal, queue_id))
     with reading() as tx:
         now_us = tx.now_us
@@ -134,7 +131,7 @@ def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> 
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
-    """Returns how many of up to `rows_max` SCHEDULED tasks are delayed, and how many await a retry."""
+    """Returns the numbers of delayed tasks and of those that await a retry."""
     index = tx.dialect.force_index("task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
@@ -182,10 +179,9 @@ def oldest_of(found: Backlog) -> dict[int, int]:
 
 
 def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
-    """Returns the oldest `available_at` by priority, reading only the first tasks of each lane, handler and tier.
+    """Returns the oldest `available_at` by priority, reading only the first tasks of each group.
 
-    The result is exact in a STRICT namespace, where each priority is a tier. In an AGED namespace, priorities share a
-    tier, and one whose tasks are all behind the first `FRONT_ROWS` is missing.
+    Under AGED, priorities share a group, so one whose tasks are all behind the first `FRONT_ROWS` is missing.
     """
     oldest = oldest_of(backlog(tx, queue_id, now_us, rows_max=0))
     ready = ready_tasks_sql(tx)
@@ -203,7 +199,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:
-    """Returns the first READY task in claim order, even if it is blocked."""
+    """The task may be blocked."""
     index = tx.dialect.force_index("task_to_claim")
     heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
@@ -223,10 +219,7 @@ def _head(tx: Tx, queue_id: str) -> str | None:
 
 
 def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> list[int]:
-    """Returns the priorities with a task that has waited for `ORBIT_STARVATION_ALERT_MS` and is not blocked.
-
-    `oldest_at` has the oldest `available_at` of each priority, and gives the order of the result.
-    """
+    """`oldest_at` has the oldest `available_at` of each priority, and gives the order of the result."""
     due_by = tx.now_us - settings.ORBIT.starvation_alert_ms * US_PER_MS
     overdue = [priority for priority, at in oldest_at.items() if at <= due_by]
     if not overdue:
@@ -253,7 +246,10 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
 def _starves_among(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, due_by: int, paused: Collection[int]
 ) -> bool:
-    """Tries the first overdue task of each other handler's group first, since a whole search reads the paused tasks."""
+    """Whether the priority starves in a queue with paused handlers. `groups` are those of the other handlers.
+
+    It tries the first overdue task of each group, because a whole search would read the paused tasks too.
+    """
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
         " AND dispatch_at <= %s AND available_at - dispatch_at = %s ORDER BY dispatch_at LIMIT 1"

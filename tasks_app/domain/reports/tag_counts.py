@@ -1,8 +1,9 @@
 """Counts the tasks with one tag by state, in two queries (docs/internals/decisions/indexes.md).
 
-The first query counts the rows of the tag index by their `final_state`. The index cannot tell the unfinished states
-apart, nor dead letters from other failed tasks. So the second query *inspects* those tasks, which is slower and has a
-lower limit. A seek is here the FROM and WHERE clauses of one range of the index, whose rows are called `g`.
+The *tag index* is the table `orbit_task_tag`. Its rows, `g` in SQL, have a task's `final_state`, or else NOT_ENDED. The
+first query counts them by that column, which cannot tell the unfinished states apart, nor dead letters from other
+failed tasks. So the second query *inspects* those tasks, which is slower and has a lower limit. A *seek* is the FROM
+and WHERE clauses of one range of the index.
 """
 
 from collections import Counter
@@ -49,7 +50,7 @@ class TagCounts:
 
 
 def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
-    """Counts the tag's tasks in these namespaces. Pass only those that have the tag, because they share the limits."""
+    """Pass only the namespaces that have the tag, because they share the limits."""
     shares = max(1, len(namespace_ids))
     entries_max, inspected_max = ENTRIES_MAX // shares, INSPECTED_MAX // shares
     with reading() as tx:

@@ -3,8 +3,8 @@
 Every process counts in memory, and regularly adds its counts to the rows for the current minute, ten minutes and hour.
 Hourly rows are kept for two weeks, so that a week can be compared with the previous one.
 
-The report on task functions sums these rows. No task row is read, so the cost depends on the number of functions and
-not on the number of tasks.
+Reports sum these rows and read no task, so their cost does not depend on the number of tasks. A *function* is all
+versions of a handler.
 """
 
 from collections import defaultdict
@@ -140,7 +140,10 @@ class ReportLine:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """A period's report. `points` has each span's start time and figures, oldest first, and `lines` each group's."""
+    """`points` has each span's start time and figures, oldest first.
+
+    `lines` has one line for each application, queue or handler, with its figures now and a week before.
+    """
 
     period: Period
     points: list[tuple[int, Figures]]
@@ -218,7 +221,7 @@ def _full_hours_a_week_before(begin: int, end: int) -> tuple[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Function:
-    """The figures of one period. The percentiles are None if no attempt ended in it."""
+    """The percentiles are of run times, and are None if no attempt ended in the period."""
 
     name: str
     namespace: Namespace

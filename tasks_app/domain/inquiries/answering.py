@@ -45,11 +45,7 @@ class Answered(NamedTuple):
 
 
 def answer(respondent: Respondent, reply: Reply) -> Answered:
-    """Applies a worker's reply, if it belongs to an inquiry that is still open.
-
-    The status is COMMITTED if the reply decided the task, RECORDED or INVALID if it did not, and LOST if the inquiry is
-    not open.
-    """
+    """Returns COMMITTED if the reply decided the task, LOST if the inquiry is closed, else RECORDED or INVALID."""
 
     def run(tx: Tx) -> Answered:
         reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
@@ -67,7 +63,7 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
 def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Call) -> bool:
     return (
         inquiry.asked_at is not None
-        and inquiry.kind != InquiryKind.RESTORED  # This kind changes when it is first asked, so it was not asked.
+        and inquiry.kind != InquiryKind.RESTORED  # `asking.take` replaces this kind when it first asks.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))
@@ -107,7 +103,7 @@ def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
 
 
 def _has_canceled_ancestor(row: TaskRow) -> bool:
-    """Whether the task's parent, or one further up, was canceled or asked to stop.
+    """Whether an ancestor was canceled or asked to stop.
 
     That cancel has not reached this task, so only an operator can tell whether this one is still wanted.
     """

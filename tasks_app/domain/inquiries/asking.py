@@ -47,7 +47,6 @@ class Question:
 
 
 def take(respondent: Respondent) -> Question | None:
-    """Leases the inquiry that has been due longest, if any."""
     answerable = Q()
     for kind in InquiryKind:
         handler_refs = [ref for ref in respondent.handlers if respondent.supports(ref, kind)]
@@ -81,10 +80,7 @@ def _due(tx: Tx) -> QuerySet[Inquiry]:
 
 
 def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
-    """Closes an inquiry whose task has been resolved since it was opened, and returns whether it did.
-
-    A server of a release without inquiries leaves the inquiry open when it reconciles the task.
-    """
+    """A server of a release without inquiries leaves the inquiry open when it reconciles the task."""
     is_untouched_or_canceled = Q(updated_at__lte=inquiry.opened_at) | Q(cancel_requested_at__isnull=False)
     unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
     is_decided = not unchanged.exists()
@@ -127,9 +123,9 @@ def _as_offer(row: TaskRow) -> Offer:
 
 
 def close_undeclared(subjects: Iterable[Subject]) -> None:
-    """Closes up to `BATCH_TASKS` inquiries about restored tasks of these queues and handlers.
+    """Closes up to `BATCH_TASKS` RESTORED inquiries of these queues and handlers, which no worker can answer.
 
-    A task whose final state was deferred until the inquiry gets that state. Any other is left to an operator.
+    A task whose inquiry has an `ending` gets that state. Any other is left to an operator.
     """
     task_ids = chain.from_iterable(_task_ids(subject) for subject in subjects)
     for task_id in islice(task_ids, BATCH_TASKS):

@@ -10,7 +10,7 @@ from tasks_app.states import InquiryKind
 
 
 def needs_person(now_us: int) -> Q:
-    """Returns a filter for the UNKNOWN tasks that have no inquiry, or one that Orbit gave up or no worker takes."""
+    """Matches the tasks that have no inquiry, or one that Orbit gave up or no worker takes."""
     # An inquiry that was given up has no `due_at`. One that no worker takes has a `due_at` that is long past.
     active = Inquiry.objects.filter(pk=OuterRef("pk"), due_at__gt=now_us - INQUIRY_OVERDUE_SECONDS * US_PER_SECOND)
     return Q(~Exists(active))

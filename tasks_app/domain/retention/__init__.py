@@ -1,11 +1,15 @@
 """Deletes rows that are older than their retention period, in small batches, while Orbit is running.
 
 A *kind* is the rows with one period, and `registry.py` lists them. A row has *expired* if it is from before the
-*cutoff* and nothing needs it. Succeeded tasks are deleted *early*, after `ORBIT_RETAIN_SUCCEEDED`.
+*cutoff* and nothing needs it. Succeeded tasks are deleted *early*, after `ORBIT_RETAIN_SUCCEEDED`. IDs begin with their
+time of creation, so an ID also stands for a time.
 
 A *batch* reads the next rows of a kind, and deletes the expired ones in one transaction, in *chunks*. A *round* does
 that for every kind, and skips what earlier rounds have read. Twice a day it is a *revisit*, which reads again the rows
 that had to stay. See docs/internals/decisions/history.md.
+
+A task is *live* while it is unfinished or within its period. The *top* of a tree is the task without an ancestor. A
+*replay* is a new task that repeats an ended one, its *original*.
 """
 
 from tasks_app.domain.retention.batches import run

@@ -36,7 +36,7 @@ class Batch:
 
 
 def run(kind: Kind, *, cutoff: int | None = None, dry_run: bool = False) -> Iterator[Batch]:
-    """Yields each batch once it is committed. The caller may stop at any time."""
+    """Each yielded batch is committed, so the caller may stop at any time."""
     if cutoff is None:
         cutoff = cutoff_of(kind.days())
     runner = _BatchRunner(kind, cutoff, dry_run=dry_run)

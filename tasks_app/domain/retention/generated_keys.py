@@ -45,7 +45,8 @@ def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 def release(principal: Principal, keys: Sequence[str]) -> Release:
     """Returns the keys of a relay's sent entries whose tasks were deleted early, and deletes their records.
 
-    A key without a record is left out: a restore may have lost its task, and `orbit_recover` then needs the entry.
+    The relay then deletes those entries. A key without a record is left out: a restore may have lost its task, and
+    `orbit_recover` then needs the entry.
     """
     days = succeeded_tasks.succeeded_days()
     if days is None or not keys:

@@ -1,7 +1,6 @@
 """Defines a kind of row for retention: its period, and the queries that find and delete its expired rows.
 
-IDs begin with their time of creation, so the rows that may be old enough are the start of the primary key. No index on
-time is needed.
+The rows that may be old enough are the start of the primary key, so no index on time is needed.
 """
 
 from collections.abc import Callable, Sequence
@@ -39,7 +38,7 @@ class Found(NamedTuple):
 
 class Scan(Enum):
     FROM_START = auto()
-    FROM_LAST_ROUND = auto()  # The IDs rise with time, so a round continues where the last one ended.
+    FROM_LAST_ROUND = auto()
     ONCE_PER_REVISIT = auto()  # `find` reads the whole table, which is too slow for every round.
 
 

@@ -1,8 +1,4 @@
-"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
-
-An expired child is kept while a replay of its workflow would read it. A workflow is a task that has recorded steps or
-signals.
-"""
+"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -97,24 +93,25 @@ def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
 
 
 def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
-    """Leaves out the children whose results may be read again: by an unfinished parent, or by a parent's replay."""
+    """An unfinished parent, or a parent's replay, may read its children's results again."""
     parents = dict(Child.objects.filter(child_id__in=task_ids).values_list("child_id", "parent_id"))
     with_parent_ids = [(task_id, parents.get(task_id)) for task_id in task_ids]
     without_unfinished_parent = kind.of_ended_tasks(with_parent_ids, as_of=now_us)
-    # If a parent has steps and ended without success, its replay would read its children and their replays. They stay.
     all_parents = parents_of_replays(task_ids) | parents
     return deletable_among(without_unfinished_parent, all_parents)
 
 
 def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Leaves out the replayed tasks, which had to stay until their replays were deleted, perhaps only just now."""
+    """Finds the tasks that show retention to be behind.
+
+    Replayed tasks are left out, because they had to stay until their replays were deleted, perhaps only just now.
+    """
     found = find_tasks(tx, after, cutoff, size)
     never_replayed = with_ids(Task, found.expired_ids).filter(replayed_as=None)
     return Found(list(never_replayed.values_list("pk", flat=True)), found.continue_after)
 
 
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Skips the tasks that another transaction has locked."""
     unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
     rows = unlocked.order_by("pk").values_list("namespace_id", "attention", *ExpiredTask._fields, named=True)
     tasks = task_trees.detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
@@ -143,7 +140,7 @@ def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequ
 
 
 def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
-    """An unsuccessful workflow keeps its children, because its replay would read them.
+    """Leaves out the children of an unsuccessful parent with steps or signals, because its replay would read them.
 
     Any other unsuccessful parent keeps those that never started, because its replay would submit them again.
     """
@@ -165,7 +162,7 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
 
 
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
-    """If the parent had ended before a child's replay, no `Child` row links the two, so this uses the original's."""
+    """Maps each replay to its first original's parent. If that had ended by then, the replay has no `Child` row."""
     first_originals = {}
     for task_id, chain in chains(task_ids, "replayed_from").items():
         if len(chain) > 1:

@@ -17,7 +17,7 @@ LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that 
 RENEW_SECONDS: Final = 1.0
 REVISIT_US: Final = 12 * 3600 * US_PER_SECOND
 _ONLY_ROW_ID: Final = 1
-# The name of each field of `Progress` in the stored JSON. Servers of other releases read it too.
+# These names must not change, because servers of other releases read the stored JSON too.
 _STORED_NAMES: Final = {
     "periods": "periods",
     "revisit_at": "revisit_at",
@@ -53,7 +53,7 @@ class Progress:
         return kind_name in self.continue_after
 
     def _is_outdated(self) -> bool:
-        """Whether a period has changed, or the clock was set back."""
+        """`revisit_at` is too far ahead if the clock was set back."""
         return self.periods != _configured_periods() or self.revisit_at > database_now_us() + REVISIT_US
 
 
@@ -87,7 +87,7 @@ class Lease:
         self._renewed_at = 0.0
 
     def take(self, *, from_others: bool = False) -> Progress | None:
-        """Returns the stored progress, or None if another process holds the lease and `from_others` is false."""
+        """Returns None if another process keeps the lease."""
         blank = RetentionProgress(pk=_ONLY_ROW_ID, holder=self._holder, held_until=to_datetime(0), data="{}")
         lease = RowLease(blank, "held_until", "holder")
         now_us = database_now_us()

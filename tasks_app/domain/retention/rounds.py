@@ -60,7 +60,10 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
 
 
 def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> Iterator[Batch]:
-    """`revisit_after` must stop before the first *waiting* row, which had to stay but may expire later."""
+    """Runs the kind from where the last round ended, and advances both of its positions in `progress`.
+
+    `revisit_after` must stop before the first *waiting* row, which had to stay but may expire later.
+    """
     cutoff = cutoff_of(kind.days())
     revisit_after = progress.revisit_after.get(kind.name, kind.start_after)
     start_after = max(revisit_after, progress.continue_after.get(kind.name, kind.start_after))

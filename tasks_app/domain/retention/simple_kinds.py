@@ -1,6 +1,8 @@
 """Finds and deletes the rows that expire by their age, or by the end of one task, or by both.
 
-A span, the time that one row of throughput sums up, is its length and beginning.
+The table in `registry.py` has each kind's rule. A row of `Burst` (a debounce group) or `UniqueKey` names the newest
+task with its key. A *merge* records the calls that share one task. A *span* is the time that one row of throughput
+covers, as (length, beginning).
 """
 
 from collections.abc import Callable, Sequence
@@ -56,11 +58,11 @@ def deleting_from(table: str, id_column: str, where: str = kind.ANY_ROW) -> Call
 
 
 def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: str, id_column: str) -> Kind:
-    # A bulk replay takes a debounced task only if such a row names it.
+    # A debounce group stays while its task can be replayed, because a bulk replay takes only a group's newest task.
     kept_states = sorted(REPLAYABLE) if model is Burst else []
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-        # The IDs are hashes, so the whole table is read. It holds the keys in use, and those of kept tasks.
+        # The IDs are hashes, so the whole table is read.
         sql = f"SELECT {id_column}, task_id FROM {table} WHERE {id_column} > %s ORDER BY {id_column} LIMIT {size}"
         rows = tx.rows(sql, [after])
         return Found(_of_tasks_ended_before(rows, cutoff, kept_states), kind.last_id_if_full(rows, size))
@@ -68,7 +70,8 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
     def delete(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
         # The rows are checked again under their locks, because a submit may have reused one for a new task.
         rows = list(with_ids(model, row_ids).select_for_update(skip_locked=True).values_list("pk", "task_id"))
-        # A row stays while it leads to an earlier task that the next one with its key must wait for.
+        # A row stays while an earlier task with its key is unfinished, because the key's next task must wait for that
+        # one.
         task_ids = [task_id for _, task_id in rows if task_id is not None]
         needed = _following_unfinished_task(task_ids) if model is Burst else with_key_of_stopping_task(tx, task_ids)
         unneeded_rows = [(row_id, task_id) for row_id, task_id in rows if task_id not in needed]
@@ -107,7 +110,7 @@ def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-        # One statement reads the merge and its task, because a debounced call ends one task and names the next.
+        # A debounced call cancels the merge's task and puts another in its place, so one statement must read both rows.
         is_needed = (
             "(SELECT COUNT(*) FROM orbit_merge m JOIN orbit_task t ON t.task_id = m.task_id"
             f" WHERE m.merge_id = {table}.merge_id AND (t.finished_at IS NULL OR t.finished_at >= {cutoff:d}))"
@@ -119,7 +122,7 @@ def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
 
 
 def find_deleted_plans(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """A firing is kept while its task is unfinished."""
+    """A plan stays while it has firings, and a firing while its task is unfinished."""
     has_firings = Exists(PlanFiring.objects.filter(plan_id=OuterRef("pk")))
     expired = Plan.objects.filter(~has_firings, pk__gt=after, deleted_at__lt=cutoff).order_by("pk")
     plan_ids = list(expired.values_list("pk", flat=True)[:size])
@@ -145,15 +148,15 @@ def find_old_throughput(tx: Tx, after: Any, cutoff: int, size: int) -> Found:
 
 def delete_throughput(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
     for span, at in spans:
-        # `RunTally` may have stored spans that are gone from `Throughput`.
+        # `RunTally` may have older spans that are gone from `Throughput`, so those are deleted too.
         RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()
     return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
 
 
 def find_receipts(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the old records of ended tasks, except those whose keys a workflow or a parent may repeat.
+    """Finds the old idempotency records of ended tasks, except those whose keys a workflow or a parent may repeat.
 
-    Such a key names the task that first used it. That task is kept for as long as it or a replay of it can run.
+    Such a key contains the ID of the task that first used it. That task exists for as long as it or its replay can run.
     """
     columns = "task_id, idempotency_key"
     rows, continue_after = kind.oldest_rows(tx, "orbit_idempotency_record", "record_id", columns, after, cutoff, size)

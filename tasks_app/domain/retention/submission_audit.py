@@ -15,7 +15,7 @@ from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, Found, cutoff_of
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import ActorKind, AuditPosition, Operation
 
-# What users of the admin site and commands submit is kept like their other actions.
+# Submissions from the admin site and from commands are left out, and kept like other actions of people.
 SUBMISSION_ACTORS: Final = (ActorKind.CREDENTIAL, ActorKind.SYSTEM)
 SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.superseded")
 

@@ -1,4 +1,8 @@
-"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries."""
+"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries.
+
+A period that the operator has set explicitly overrides this. `has_short_history` tests for such a setting. The only row
+of `ShortHistory` records how far early deletion has got.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Final
@@ -52,7 +56,6 @@ def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Deletes the tasks, except those that another transaction has locked."""
     rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
     tasks = task_trees.detach(tx, [ExpiredTask(*row) for row in rows])
     if not tasks:
@@ -132,7 +135,6 @@ def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
         (f"SELECT audit_id, action FROM {entries_by_object} WHERE object_id {of_tasks}", task_ids),
     )
     statements = []
-    # A period that the operator has set for events or audit entries takes precedence, so those rows then stay.
     if not has_short_history("retain_events_days"):
         event_ids = [event_id for (event_id,) in events]
         for row_ids in in_batches(event_ids, ROWS_MAX):
@@ -154,7 +156,7 @@ def _audit_entries(task_ids: Collection[str]) -> QuerySet[AuditEntry]:
 
 
 def succeeded_days() -> int | None:
-    """Returns how long succeeded tasks are kept, or None if they are kept like all others."""
+    """None means that succeeded tasks are kept like all others."""
     config = settings.ORBIT
     if config.retain_succeeded_days is not None:
         return int(config.retain_succeeded_days)
@@ -167,7 +169,7 @@ def succeeded_days() -> int | None:
 
 
 def generated_key_days() -> int | None:
-    """Returns how long the idempotency keys that the SDK generated are kept, or None if as long as all others."""
+    """None means that generated keys are kept like all others."""
     return None if has_short_history("retain_receipts_days") else succeeded_days()
 
 
@@ -185,7 +187,7 @@ def deleted_until() -> str:
 
 
 def note_deleted(task_id: str) -> None:
-    """Records the highest deleted ID. Call it in the transaction that deletes the task or its key."""
+    """Call it in the transaction that deletes the task or its key."""
     if not ShortHistory.objects.exists():
         ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
     ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)

@@ -1,8 +1,8 @@
 """Keeps a tree of tasks usable while retention deletes parts of it (docs/internals/decisions/history.md).
 
-The task at the *top* of a tree is the one whose ID a project has stored, so it stays while any descendant is within its
-period. The tasks below it are deleted as usual. Their descendants are then linked to the nearest remaining ancestor,
-and their outcomes are added to their parents' counts. A job that continues forever therefore keeps only its top.
+A project has stored the ID of a tree's top, so the top stays while any descendant is live. The tasks below it are
+deleted as usual. Their descendants are then linked to the nearest remaining ancestor, so that a cancel still finds
+them, and their outcomes are added to their parents' counts. A job that continues forever therefore keeps only its top.
 """
 
 from collections import Counter, defaultdict
@@ -26,7 +26,7 @@ _HAS_LINKS: Final = (
 
 
 class ExpiredTask(NamedTuple):
-    """The fields have the names of the task's columns."""
+    """The fields' names must match the task's columns."""
 
     task_id: str
     state: str
@@ -98,7 +98,7 @@ def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collectio
 
 
 def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
-    # A succeeded task cannot be replayed, so without descendants it has nothing left to cancel.
+    # A cancel needs no link to a succeeded task without descendants, because that task cannot be replayed.
     rows = tasks_below(tx, ancestors, "t.task_id", where=f"t.state <> 'SUCCEEDED' OR {_HAS_LINKS}")
     links = [
         Descendant(task_id=task_id, ancestor_id=ancestors[upper_id].task_id)

@@ -63,7 +63,7 @@ assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """One request to a webhook. `answer` is the HTTP status, or why there was none."""
+    """`answer` is the HTTP status, or why there was none."""
 
     at: int
     type: str
@@ -124,7 +124,7 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Returns the due webhooks. Events without a position count as new, because only reading gives them one."""
+    """Events without a position count as new, because only reading gives them one."""
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
@@ -223,7 +223,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
 
 
 def _facts_by_task(events: list[Event]) -> dict[str, dict[str, Any]]:
-    """Returns what messages say about the tasks, which never includes a payload, result or error message."""
+    """Messages never include a payload, result or error message."""
     tasks = with_ids(Task, {event.task_id for event in events})
     rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
     names = ("queue", "handler", "attempts", "error_code")
@@ -271,7 +271,7 @@ def _log_failure(future: Future[None]) -> None:
 
 
 def result_id_of(task_id: str) -> str | None:
-    """Returns the ID that the caller got, or None if retention or erasure has removed every record of it.
+    """Returns the ID by which the task's submitter knows it, or None if retention or erasure has removed that.
 
     A replay has the ID of its original, so this follows the replays back. It looks in each task's payload first,
     because a replay's copy of the payload is still there after retention has deleted the original.
@@ -286,10 +286,7 @@ def result_id_of(task_id: str) -> str | None:
 
 
 def _in_payload(task: Task) -> str | None:
-    """Returns the result ID that the task's payload reveals, if any.
-
-    Only the SDK's own payloads count. An `id` in any other payload is the user's data, which no webhook may reveal.
-    """
+    """Only the SDK's payloads count. An `id` in any other is the user's data, which no webhook may reveal."""
     if task.handler.handler_version == celery_calls.VERSION:
         call = celery_calls.celery_call(task.payload)
         return call.id if call else None
@@ -307,5 +304,5 @@ def _from_key(task: Task) -> str | None:
     key = idempotency_keys([task.task_id]).get(task.task_id, "")
     if task.handler.handler_version == celery_calls.VERSION:
         return label_of(key)  # The key of a Celery call begins with Celery's task ID.
-    # A direct key marks a call that bypassed the outbox, so its caller got the task's own ID.
+    # Without an outbox, the caller got the task's own ID. With one, it got the reference.
     return task.task_id if is_direct_key(key) else task.reference

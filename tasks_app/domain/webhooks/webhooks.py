@@ -24,7 +24,7 @@ OVERLAP_SECONDS: Final = 24 * 3600
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """The URL of a webhook, and the task states that it is notified of. Empty `queue_ids`: every queue."""
+    """Without `queue_ids`, it covers every queue."""
 
     name: str
     url: str
@@ -68,7 +68,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
     columns, secret = wanted.columns(namespace_id), new_secret()
 
     def run(tx: Tx) -> None:
-        # The lock keeps concurrent calls from passing the limit together.
+        # The lock keeps concurrent calls from exceeding the limit.
         Namespace.objects.select_for_update().get(namespace_id=namespace_id)
         if Webhook.objects.filter(webhook_id=key).exists():
             raise AlreadyExists("this form has already created its webhook; rotate the secret if you did not save it")
@@ -129,12 +129,12 @@ def new_secret() -> str:
 
 
 def _audited(columns: dict[str, str]) -> dict[str, str]:
-    """Returns the values for the audit log, with only the URL's scheme and host, because the rest may be a secret."""
+    """Only the URL's scheme and host are kept, because the rest may be a secret."""
     return {**columns, "url": "{0.scheme}://{0.hostname}".format(urlsplit(columns["url"]))}
 
 
 def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, Any] | None, **more: Any) -> None:
-    """Writes `columns`, or removes the webhook if they are None."""
+    """If `columns` is None, the webhook is removed."""
     allowed(operator, Right.MANAGE_WEBHOOKS, hook)
 
     def run(tx: Tx) -> None:

@@ -29,7 +29,7 @@ UNFINISHED_RECOVERY = "a recovery is unfinished: wait for orbit_recover, or run 
 
 
 class CopyGuard:
-    """`previous_keys` are secret keys that are being replaced. A fingerprint includes their digests.
+    """A fingerprint includes the digests of the secret key and of `previous_keys`, which are being replaced.
 
     With `adopts`, a database without a fingerprint gets one. A development server turns that off, so that developers
     can copy their folder.
@@ -48,7 +48,6 @@ class CopyGuard:
         readiness.register("identity", self.require_original)
 
     def require_original(self) -> None:
-        """Raises DatabaseHeld."""
         now = time.monotonic()
         if now - self._passed_at >= CHECK_SECONDS:
             self._compare()
@@ -59,23 +58,25 @@ class CopyGuard:
         return stored is not None and self._current().is_copy_of(Fingerprint.from_json(stored))
 
     def confirm(self, database_id: str) -> bool:
-        """Stores a copy's current fingerprint, so that servers may use it. Returns False if it has another ID."""
+        """Lets servers use a copy. Returns False if it has another ID."""
         row = DatabaseIdentity.objects.filter(database_id=database_id)
         if self.is_copy():
             fingerprint = self._current().to_json()
 
             def run(tx: Tx) -> None:
                 if row.update(fingerprint=fingerprint):
-                    # The namespaces are tied to the original's outboxes. This lets the copy's projects take them.
+                    # Each namespace accepts only the original project's outbox. This lets the copy's projects take
+                    # them.
                     Namespace.objects.exclude(outbox=None).update(outbox=RELEASED)
 
             run_idempotent_transaction(run)
         return row.exists()
 
     def _compare(self) -> None:
-        """Raises DatabaseHeld, or adds any new database server or secret key to the stored fingerprint.
+        """Raises DatabaseHeld if the database must not be used.
 
-        Otherwise a failover today and a key rotation next month would add up to a copy.
+        Otherwise it adds any new database server or secret key to the stored fingerprint, so that a failover today and
+        a key rotation next month do not add up to a copy.
         """
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)

@@ -1,4 +1,4 @@
-"""Decides when a server opens, folds and closes count parts.
+"""Decides when a server opens, folds and closes count parts, which spare servers from waiting for one queue's row.
 
 A server opens a part soon after it has changed the counts of a queue without limits, if other servers are running.
 Every few seconds, the first server to find that a queue is due folds all its parts.
@@ -22,7 +22,7 @@ from tasks_app.runtime.failure_backoff import is_lock_error, short_lock_timeout
 
 STEP_SECONDS: Final = 1.0
 FOLD_SECONDS: Final = 5
-IDLE_CHECK_SECONDS: Final = 15.0  # A server that writes no parts looks this often for those of other servers.
+IDLE_CHECK_SECONDS: Final = 15.0  # for the parts of other servers
 QUEUES_PER_TRANSACTION: Final = 50
 
 

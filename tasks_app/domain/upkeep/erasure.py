@@ -1,7 +1,8 @@
 """Erases the payloads of sensitive tasks, and the errors and logs that may quote them.
 
-The ledger makes a task's `Erasure` due when it ends. A parent or a follow-up task may need the payload for longer, so
-the checks repeat at growing intervals (docs/internals/decisions/history.md).
+The ledger makes a task's `Erasure` due when it ends. A replay, a parent or a follow-up task may need the payload for
+longer, so the checks repeat at growing intervals (docs/internals/decisions/history.md). A task that was just reconciled
+keeps it for an `on_settled` task that no worker has declared yet.
 """
 
 import json
@@ -68,7 +69,7 @@ def _needs_payload(tx: Tx, task: Task) -> bool:
 def _awaits_on_failure(task: Task) -> bool:
     if task.state == TaskState.SUCCEEDED:
         return False
-    return Ending.objects.filter(pk=task.pk).exists()  # A failure has its task's ID.
+    return Ending.objects.filter(pk=task.pk).exists()  # The ending that awaits `on_failure` has its task's ID.
 
 
 def _was_just_reconciled(tx: Tx, task: Task) -> bool:

@@ -1,8 +1,7 @@
-"""Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
+"""Periodic work for fairness keys: removes the rows of idle keys, and corrects the backlog rows.
 
-Rows of `orbit_key_backlog` can go wrong in three ways. A row outlasts its tasks, for example when they begin to wait
-for a resource key. A node crashes before it has written a share. Or tasks have no row, because they were changed
-outside the ledger.
+Backlog rows can go wrong in three ways. A row outlasts its tasks, for example when they begin to wait for a resource
+key. A node crashes before it has written a share. Or tasks have no row, because they were changed outside the ledger.
 """
 
 import time
@@ -68,11 +67,11 @@ class KeyUpkeep:
         return queue_ids
 
     def _check_page_if_due(self, queue_id: str) -> bool:
-        """Pauses between the pages of a queue that several nodes serve.
+        """Checks the next page of keys, but pauses between pages if several nodes serve the queue.
 
-        Its rows always lag a little (`fairness/deferred.py`), so corrections would keep taking the queue's lock.
+        Its rows then always lag a little (`fairness/deferred.py`), so corrections would keep taking the queue's lock.
         """
-        if not deferred.applies_to(queue_id):  # Only this node serves the queue.
+        if not deferred.applies_to(queue_id):
             self._paused_until.pop(queue_id, None)
             return self._check_page(queue_id)
         began = time.monotonic()
@@ -148,7 +147,7 @@ def _delete_expired(tx: Tx, queue_id: str, key_refs: Sequence[int]) -> None:
 
 
 def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | None]:
-    """Returns the next keys as if their tasks had just become claimable, and the last key if more may follow."""
+    """Returns what the backlog rows of the next keys should contain, and the last key if more may follow."""
     ready = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__gt=after).order_by("fairness_key")
     tasks = list(ready.values_list("fairness_key", "lane", "handler_id", "tier")[:PAGE_ROWS])
     backlog_rows = KeyBacklog.objects.filter(queue_id=queue_id, fairness_key__gt=after).order_by("fairness_key")
@@ -172,7 +171,7 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
 
 
 def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
-    """Takes a few index seeks for each group, however many tasks it has."""
+    """The cost does not depend on the number of tasks."""
     sql = (
         f"SELECT lane, handler_ref, tier FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s AND lane = %s AND {}"

@@ -39,7 +39,10 @@ class RankWriter:
 
 
 def _write_batch(queue_id: str) -> None:
-    """Writes the turns, and recounts the slots. Adding changes could count them twice, after another's recount."""
+    """Writes the turns, and counts each key's slots anew.
+
+    Adding this server's differences instead would count them twice if another server had recounted meanwhile.
+    """
     batch = deferred.unwritten.of(queue_id)
     changes = KeyChanges()
     changes.queues[queue_id].turns.extend(batch.turns)

@@ -86,7 +86,10 @@ class StoredSummary:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """Other releases read it as JSON, so do not rename its fields, including nested ones."""
+    """Other releases read it as JSON, so do not rename its fields, including nested ones.
+
+    `needs` are the kinds of things that need an operator's attention.
+    """
 
     taken_at: int
     seconds: float
@@ -96,11 +99,11 @@ class Observation:
     applications: tuple[ApplicationLoad, ...]
     needs: tuple[StoredSummary, ...]
     drifts: tuple[Drift, ...]
-    drift_after: str  # the ID of the last queue that was compared; "" to begin again with the first
-    left_out: int  # number of queues with unfinished tasks that were not inspected, because of `QUEUES_MAX`
-    cut: int  # number of waiting tasks that were not counted, because of `ROWS_MAX`
-    check_at: int | None  # when `orbit_check` last checked the whole database
-    check_faults: int | None  # how many faults that check left unrepaired
+    drift_after: str  # the last queue that was compared
+    left_out: int  # queues with unfinished tasks that were not inspected, because of `QUEUES_MAX`
+    cut: int  # waiting tasks that were not counted, because of `ROWS_MAX`
+    check_at: int | None  # the last full run of `orbit_check`
+    check_faults: int | None  # those left unrepaired
     application_drifts: tuple[Drift, ...] = ()
 
 
@@ -130,7 +133,6 @@ def _parsed(text: str) -> Observation:
 
 
 def observe_if_due() -> bool:
-    """Takes an observation if it is due and no other node has begun one. Returns whether it stored one."""
     lease = RowLease(models.Observation(pk=_ROW, due_at=to_datetime(0)), "due_at")
     if lease.ends_at > database_now_us() or not lease.hold(LEASE_SECONDS):
         return False

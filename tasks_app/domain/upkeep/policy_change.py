@@ -22,10 +22,7 @@ ROWS_PER_STATEMENT: Final = 200
 
 
 def change_policy(namespace_id: str, policy: Policy, *, actor: Actor) -> None:
-    """Sets the policy, which requires that no server is running.
-
-    Under AGED, negative priorities and the namespace's default become 0. Raises FailedPrecondition.
-    """
+    """Under AGED, negative priorities and the namespace's default become 0. Raises FailedPrecondition."""
 
     def change(tx: Tx) -> None:
         namespace = Namespace.objects.filter(pk=namespace_id)
@@ -39,7 +36,7 @@ def change_policy(namespace_id: str, policy: Policy, *, actor: Actor) -> None:
         namespace.update(**after)
         for queue_id in Queue.objects.filter(namespace_id=namespace_id).order_by("pk").values_list("pk", flat=True):
             _reorder(tx, queue_id, policy)
-        # The first task in line for a resource key may be another one now, so this schedules a recheck of those keys.
+        # Another task may now be first in line for a resource key.
         resource_keys.mark_waiting_keys(tx, namespace_id)
         data = {"before": before, "after": after}
         audit.write(tx, actor, "namespace.set", "namespace", namespace_id, namespace_id=namespace_id, data=data)

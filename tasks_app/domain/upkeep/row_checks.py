@@ -1,6 +1,7 @@
 """Checks of `orbit_check` that read tasks, attempts, receipts, keys, sequences and events row by row.
 
-A receipt is here an idempotency record.
+A *receipt* is here an idempotency record. A task's *place* is its row in its sequence. A *recheck* is a scheduled sweep
+of a sequence or resource key, and until then its state may be out of date.
 """
 
 from collections.abc import Iterator
@@ -117,7 +118,7 @@ def ownership() -> Iterator[Finding]:
 
 
 def debounce() -> Iterator[Finding]:
-    """A replaced task must be canceled and never started, unless it was UNKNOWN and a newer call has passed it."""
+    """A replaced task must be canceled and never started, unless it was UNKNOWN and a newer call ran in spite of it."""
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.superseded_by,"
         " CASE WHEN s.queue_id <> t.queue_id OR sh.handler <> h.handler THEN 1 ELSE 0 END,"
@@ -137,7 +138,7 @@ def debounce() -> Iterator[Finding]:
 
 
 def revisions() -> Iterator[Finding]:
-    """Skips the tasks whose events retention may have deleted."""
+    """Checks that a task has one event for each revision, unless retention may have deleted some."""
     oldest = cutoff_of(settings.ORBIT.retain_events_days)
     rows = walk(
         "SELECT t.task_id, t.revision, COUNT(e.event_id), COUNT(DISTINCT e.revision), MIN(e.revision),"
@@ -173,7 +174,7 @@ def receipts() -> Iterator[Finding]:
     )
     for key, created_at, task_id, stored_task_id, is_same_queue, has_event, has_entry, deleted_until in rows:
         if stored_task_id is None:
-            # Retention may delete succeeded tasks earlier than others. `deleted_until` is the newest ID deleted early.
+            # `deleted_until` is the newest succeeded task that retention deleted early.
             may_be_pruned = created_at <= tasks_from or task_id <= (deleted_until or "")
             missing = [] if may_be_pruned else ["its task"]
         else:
@@ -187,9 +188,10 @@ def receipts() -> Iterator[Finding]:
 
 
 def lanes() -> Iterator[Finding]:
-    """Checks that only the first waiting tasks of a resource key are claimable, one for each free permit.
+    """Checks that only the first waiting tasks of a resource key are claimable (KEYED), one for each free permit.
 
-    A claimable task without a permit is harmless, because the claim blocks it when it locks the key.
+    The others are HELD. A claimable task without a permit is harmless, because the claim blocks it when it locks the
+    key.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"

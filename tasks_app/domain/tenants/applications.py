@@ -65,7 +65,7 @@ def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
 
 
 def ensure_namespace(tx: Tx, application_id: str, name: str, settings: NamespaceSettings, *, actor: Actor) -> str:
-    """Locks the namespace or creates it, and returns its ID. An existing one keeps its settings."""
+    """An existing namespace is locked, and keeps its settings."""
     require_name("namespace", name)
     require_name("environment", settings.environment)
     existing = Namespace.objects.select_for_update().filter(application_id=application_id, name=name).first()
@@ -88,10 +88,7 @@ def require_default_priority(policy: Policy, priority: int | None) -> None:
 
 
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:
-    """Sets the given `APPLICATION_QUOTAS` (`start_rate` is (starts, per_ms)). None removes a quota.
-
-    A limit below current usage blocks new tasks and does not affect admitted ones.
-    """
+    """`start_rate` is (starts, per_ms), and None removes a quota. Tasks that were admitted are not affected."""
     if not quotas:
         return
     for name in ("max_unfinished", "max_running"):
@@ -100,7 +97,7 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
         starts, per_ms = rate
         require_range("start_rate.starts", starts, 1, limits.START_RATE_STARTS_MAX)
         require_range("start_rate.per_ms", per_ms, 1, limits.START_RATE_PER_MS_MAX)
-    # A limit is checked against whole counts, so the servers' count parts must be merged and removed first.
+    # A limit is checked against whole counts, so the count parts must be merged first.
     if any(quotas.get(name) is not None for name in count_parts.LIMITS):
         count_parts.close_application(tx, application_id)
     rows = Application.objects.filter(application_id=application_id)
@@ -121,9 +118,9 @@ def budget_of(row: Application | Queue) -> StartBudget | None:
 
 
 def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *, actor: Actor) -> None:
-    """Sets the given `NAMESPACE_LIMITS`. None removes any limit except `resource_limit`. Admitted work is unaffected.
+    """None removes any limit except `resource_limit`. Admitted work is unaffected.
 
-    Tasks that a higher `resource_limit` admits are released before this returns.
+    Tasks that a higher `resource_limit` admits are claimable when this returns.
     """
     if "resource_limit" in changes:
         require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)

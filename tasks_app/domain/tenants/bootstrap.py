@@ -37,7 +37,7 @@ class Superuser:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRequest:
-    """What to create. An omitted quota or setting is the default for a new row, and any value for an existing one."""
+    """An omitted quota or setting is the default for a new row, and any value for an existing one."""
 
     application: str
     application_quotas: Mapping[str, Any]

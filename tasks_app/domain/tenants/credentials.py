@@ -1,7 +1,8 @@
 """Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials.
 
-A credential can be revoked at any time, so transactions read it again, with `authorize` or `reload_principal`. To save
-a round trip, they can instead send `current_query` or `principal_query` along with their own queries.
+A credential can be revoked at any time, so transactions read it again. `reload_principal` does that by its ID.
+`authorize` also checks an action, and accepts a principal without a credential (`operator_of`). To save a round trip, a
+caller can send their queries, `principal_query` and `current_query`, along with its own.
 """
 
 import hashlib
@@ -79,13 +80,13 @@ class Principal:
 
 
 def outside_scope() -> PermissionDenied:
-    """Returns the error for a queue outside the scope. It names no queue: the caller may have named only a task."""
+    """The error names no queue, because the caller may have named only a task."""
     detail = {"field": "queue_id", "reason": "outside the credential's scope"}
     return PermissionDenied("the queue is outside the credential's scope", details=[detail])
 
 
 def token_digest(token: str) -> bytes:
-    """Returns the digest that is stored for a token. A fast hash is sufficient for 256 random bits."""
+    """A fast hash is sufficient for 256 random bits."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
@@ -144,7 +145,7 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
 
 
 def owner_of(token: str) -> TokenOwner | None:
-    """Returns whose token it is, or None if it is not valid, so that a revoked token uses no application's share."""
+    """The server is shared out by owner. An invalid token has none, so that it uses no application's share."""
     owner_sql = (
         "SELECT a.application_id, a.name, n.name, c.name, c.credential_id FROM orbit_credential c"
         " JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
@@ -320,7 +321,7 @@ def _end_after(tx: Tx, seconds: int) -> int:
 
 
 def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str | None = None) -> bool:
-    """Revokes the credential, or returns False if it was revoked before. Raises NotFound."""
+    """Returns False if the credential was revoked before. Raises NotFound."""
     rows = Credential.objects.filter(credential_id=credential_id)
     credential = first_or_not_found(rows.select_for_update(), "no such credential")
     if credential.revoked_at is not None:
@@ -352,9 +353,9 @@ class Expiry(Enum):
 def rotate_credential(
     tx: Tx, credential_id: str, *, overlap_seconds: int, expires_in_seconds: int | Expiry = Expiry.KEPT, actor: Actor
 ) -> IssuedCredential:
-    """Issues a new credential with the same permissions. The old one expires after `overlap_seconds`.
+    """The old credential expires after `overlap_seconds`.
 
-    By default the new credential keeps the original expiry time, so a rotation does not extend access.
+    By default the new one keeps the original expiry time, so a rotation does not extend access.
     """
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")

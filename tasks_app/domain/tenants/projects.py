@@ -164,8 +164,8 @@ def objection_to_outbox(application: str, namespace: str, outbox: ProjectOutbox,
 
 
 def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[str]) -> bool:
-    # A stored namespace may have no record of an outbox. It then belongs to another project if this one has never
-    # used it, and it has derived credentials of which none matches this project's tokens.
+    # A namespace may have no stored fingerprint. It then belongs to another project if this one has never used it, and
+    # it has derived credentials of which none matches this project's tokens.
     if row.outbox is None:
         known = set(derived_credentials(row.pk).values_list("token_digest", flat=True))
         return outbox.is_new and bool(known) and known.isdisjoint(map(token_digest, tokens))
@@ -175,7 +175,7 @@ def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[
 
 
 def release_namespace(application: str, namespace: str, *, actor: Actor) -> bool:
-    """Gives the namespace to the next project that starts a node. Returns False if it does not exist."""
+    """Returns False if the namespace does not exist."""
 
     def run(tx: Tx) -> bool:
         row = Namespace.objects.filter(application__name=application, name=namespace).first()

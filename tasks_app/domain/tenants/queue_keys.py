@@ -46,7 +46,7 @@ def amend(
     actor: Actor,
     reason: str | None = None,
 ) -> None:
-    """Sets the given fields of `KeySettings`, also for tasks that are already queued. Idempotent."""
+    """The changes also apply to tasks that are already queued. Idempotent."""
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
     if error := error_of(value_faults(QueueKeyRequest.of({"key": key, **changes}))):
         raise error
@@ -54,7 +54,8 @@ def amend(
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.QUEUES_MANAGE)
         queues.get(caller, queue_id)
-        # Claims wait for the queue's lock, so count before taking it. Concurrent calls may pass the limit together.
+        # Claims wait for the queue's lock, so count before taking it. Concurrent calls may thus exceed the limit a
+        # little.
         exceptions = FairnessKey.objects.filter(queue_id=queue_id, expires_at=None)
         count = exceptions.count()
         queues.get(caller, queue_id, lock=True)

@@ -52,7 +52,7 @@ class StartRate(Message):
 
 
 class Settings(Message):
-    """Settings of which a request gives some. An omitted one is UNSET, because `null` removes a limit."""
+    """A request may give only some settings. An omitted one is UNSET, because `null` removes a limit."""
 
     @classmethod
     def of(cls, changes: Mapping[str, Any]) -> Self:
@@ -99,16 +99,15 @@ class QueueSettings:
 
 
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """Creates a queue in the credential's namespace.
+    """AlreadyExists has the `queue_id` that has the name.
 
-    AlreadyExists has the `queue_id` that has the name. A credential that is confined to a list of queues gets
-    PermissionDenied, because it could not see the new one.
+    A credential that is confined to a list of queues gets PermissionDenied, because it could not see the new one.
     """
 
     def run(tx: Tx) -> Queue:
         if authorize(tx, principal, Action.QUEUES_MANAGE).queue_scope is not None:
             raise PermissionDenied("a credential that is restricted to specific queues cannot create a queue")
-        # The lock keeps concurrent calls from passing the limit together.
+        # The lock keeps concurrent calls from exceeding the limit.
         namespace = Namespace.objects.select_for_update().get(namespace_id=principal.namespace_id)
         count, maximum = namespace.queues.filter(deleted_at=None).count(), limits.NAMESPACE_QUEUES_MAX
         # The queue is created before the limit is checked, so that a taken name is reported first: clients learn their
@@ -123,7 +122,7 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
 
 
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """Creates a queue in the caller's transaction, without checking a credential or the limit on queues."""
+    """Unlike `create`, this checks neither a credential nor the limit on queues."""
     namespace = Namespace.objects.get(namespace_id=namespace_id)
     values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
     _check(QueueRequest.of({"name": settings.name, **values}), Policy(namespace.policy))
@@ -163,7 +162,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
                 "revision", "the queue has changed since the given revision", current=str(queue.revision)
             )
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
-        # A limit is checked against the queue's own row, so the servers' count parts must first be merged into it.
+        # A limit is checked against the queue's own row, so the count parts must first be merged into it.
         if any(name in different for name in count_parts.LIMITS):
             count_parts.close(tx, [queue_id])
         return _write(tx, queue, different, "queue.change", actor=actor)
@@ -195,7 +194,7 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
 
 def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Queue:
-    """Deletes a locked, empty queue, and the settings and holds of its fairness keys."""
+    """The queue must be locked and empty."""
     # A key's row has no expiry if it has settings. The rows that only track a key's start rate expire by themselves.
     FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__isnull=False), queue_id=queue.queue_id).delete()
     changes = {
@@ -265,7 +264,7 @@ def _check(options: QueueOptions, policy: Policy) -> None:
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
-    """Returns the queue. A deleted one can be read, but locking it for a change raises NotFound."""
+    """A deleted queue can be read, but locking it for a change raises NotFound."""
     rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
     principal.require_queue(queue_id)
@@ -277,7 +276,7 @@ def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
 def ids_of(principal: Principal, queues: Iterable[str]) -> dict[str, str]:
     """Returns the ID for each queue's name or ID. An unknown name gets `NO_ID`, and so behaves like an unknown ID.
 
-    Text that has the form of an ID is one. A deleted queue keeps its name, so a repeated request finds the same ID.
+    Text in the form of an ID is not looked up. A deleted queue keeps its name, so a repeated request finds the same ID.
     """
     found = {queue: queue if ids.is_id(queue) else ids.NO_ID for queue in queues}
     names = [queue for queue, queue_id in found.items() if queue != queue_id]
@@ -295,7 +294,7 @@ def id_of(principal: Principal, queue: str, *, field: str = "queue") -> str:
 
 
 def with_ids(principal: Principal, requests: Sequence[SubmitRequest]) -> list[SubmitRequest]:
-    """Returns the requests with the `queue_id` of the queues that they name. Admission refuses unknown ones."""
+    """Fills in each request's `queue_id`. An unknown queue is refused later."""
     found = ids_of(principal, {request.queue for request in requests if request.queue is not None})
     return [
         request if request.queue is None else replace(request, queue_id=found[request.queue]) for request in requests
@@ -303,7 +302,7 @@ def with_ids(principal: Principal, requests: Sequence[SubmitRequest]) -> list[Su
 
 
 def queue_deleted(field: str = "queue_id") -> NotFound:
-    """Returns the error for a deleted queue. Relays recognize it by the detail `deleted`."""
+    """Relays recognize this error by the detail `deleted`."""
     return NotFound.about(field, "was deleted", "the queue was deleted; create it again to use it", deleted=True)
 
 
@@ -321,7 +320,7 @@ def page(
 
 
 def lift_hold(principal: Principal, queue_id: str, key: str | None = None, *, actor: Actor) -> Queue:
-    """Ends the hold of `key`, or else the queue's own, if there is one. Snoozed tasks keep their times."""
+    """Without `key`, this ends the queue's own hold. Snoozed tasks keep their times."""
     if key is not None and (fault := printable_fault(key, length_max=limits.NAME_LENGTH_MAX)):
         raise InvalidArgument.field("key", fault)
 
@@ -347,7 +346,7 @@ def _lift_from_key(tx: Tx, queue_id: str, key: str) -> bool:
     held = FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key, held_until__gt=tx.now_us)
     if not held.update(held_until=None):
         return False
-    # The key's rows in `orbit_key_backlog` still say that it is held, so they are recomputed.
+    # Claims read the key's hold from `orbit_key_backlog`, so its rows there are recomputed.
     changes = KeyChanges()
     changes.of(queue_id, key)
     backlogs.apply(tx, changes)

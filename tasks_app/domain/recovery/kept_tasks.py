@@ -60,8 +60,8 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     for row in rows:
         ledger.note(row, changes={"fencing_token": token, "restored_at": token})
     ledger.flush(is_last=False)
-    # An UNDONE step may have run again in the lost period. `may_repeat_lost_step` guards only steps that have never
-    # begun, so clearing `begun_at` extends the guard to these.
+    # A step that was UNDONE, which means without effect, may have run again in the lost period. A marked task becomes
+    # UNKNOWN when it begins a step without `begun_at` (`may_repeat_lost_step`), so that column is cleared.
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):
@@ -77,10 +77,7 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
 
 
 def _restart(ledger: Ledger, row: TaskRow) -> None:
-    """Ends the attempt of a running task, and makes the task ready again unless it was being canceled.
-
-    The restore is not the task's failure, so it does not use up an attempt.
-    """
+    """The restore is not the task's failure, so it does not use up an attempt."""
     if row.cancel_requested_at is not None:
         expire_lease(ledger, row)
         return

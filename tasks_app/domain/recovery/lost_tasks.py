@@ -3,9 +3,10 @@
 The outbox is never written to. An entry that was sent has its task's ID, and the task gets that ID again. A *pending*
 entry has no ID, but may have been sent too: the outbox may come from the same backup, or its relay may have stopped
 before it recorded the receipt. So its task is recovered as well, and the relay later finds it by its idempotency key.
+An entry's `position` is its place in the outbox, which shows the latest call of a debounce group.
 
-Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The creator can be
-recognized, because the task's ID ends with a *mark*: a few digits derived from the creator's idempotency key.
+Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The task's ID ends
+with a few digits derived from the creator's idempotency key (`mark_of`, which is unrelated to the recovery's mark).
 
 The restored database has no record of the scheduled runs since the backup, so a server would treat them as missed, and
 could repeat them.
@@ -89,8 +90,7 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
     for entry in unrecorded:
         task_exists = entry.task_id in can_be_joined
         if not task_exists:
-            # Retention can delete a succeeded task early, and with it the record of a key that the outbox generated.
-            # The entry of such a task is missing from the database, but was not lost in the restore.
+            # Retention, and not the restore, may have deleted a succeeded task and the record of its generated key.
             may_be_pruned = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
             if not may_be_pruned:
                 yield entry
@@ -138,7 +138,7 @@ def _recover_batch(
                 submissions.append(_resubmission(original, entry, fate, period, now_us))
         except OrbitError as error:
             outcomes[entry.key] = error
-    outcomes.update(_submit(principal, submissions))  # A refusal replaces the entry's fate.
+    outcomes.update(_submit(principal, submissions))
     return outcomes
 
 
@@ -194,7 +194,7 @@ def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
 
 
 def _parse_without_queue(entry: Entry) -> SubmitRequest:
-    """Parses the entry's request with a dummy queue ID, because its queue may not exist yet."""
+    """A dummy queue ID is used, because the queue may not exist yet."""
     return read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))
 
 
@@ -215,8 +215,11 @@ def _fate(period: LostPeriod, entry: Entry) -> Fate:
 
 
 def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPeriod, now_us: int) -> Submission:
-    """Keeps the digest of the original request, so that a repeat of that request is a duplicate."""
-    # The parent's attempt has ended.
+    """Keeps the digest of the original request, so that a repeat of that request is a duplicate.
+
+    An UNKNOWN task loses its debounce key. Otherwise a later call could replace it, although it may have run.
+    """
+    # Orbit accepts a child only while its parent's attempt runs, and that has ended. So the task gets no parent.
     request = structs.replace(original.request, parent_task_id=None, parent_fencing_token=None, undo=False)
     if fate is Fate.UNKNOWN:
         request = structs.replace(request, debounce=None)

@@ -10,7 +10,7 @@ ACTOR: Final = audit.command("orbit_recover")
 
 
 class LostPeriod(NamedTuple):
-    """The end of the lost period, after which no task started, and the time of the recovery, which marks tasks."""
+    """No task started after `ended_at`. `token` is the time of the recovery."""
 
     ended_at: int
     token: int

@@ -107,7 +107,7 @@ def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
 
 
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
-    # IDs begin with their time, so the second condition means that no attempt has started since the recovery.
+    # IDs begin with their time, so this tests that no attempt has started since the recovery.
     is_still_paused = (
         queues_paused_by_recovery().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
     )

@@ -2,9 +2,9 @@
 
 A task whose revision has changed since it was selected is skipped, except by a cancellation.
 
-Operations take turns in short steps. A server leases an operation for one step by moving its `run_at` ahead. If the
-server dies, another continues when the lease ends. At the end of its step, the server updates the row only if the
-column still has the time that it set. So a step never undoes a stop or another server's lease.
+Operations take turns. A server leases one for a step by moving its `run_at` ahead. If the server dies, another
+continues when the lease ends. At the end of its step, the server updates the row only if the column still has the time
+that it set. So a step never undoes a stop or another server's lease.
 """
 
 import json
@@ -158,7 +158,7 @@ def confirm(
     request_columns = {"verb": verb, "actor": operator.name, "reason": reason, **options}
     ordered_ids = list(seen)
     if verb is BulkVerb.REPLAY:
-        # A workflow's selected children are replayed before the workflow itself.
+        # A replayed workflow reads its children's outcomes, so they are replayed first.
         with reading() as tx:
             ordered_ids = children_first(tx, ordered_ids)  # It adds unselected descendants, which are dropped below.
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered_ids if task_id in namespaces]
@@ -236,7 +236,7 @@ def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[
 
 
 def get(operator: Operator, bulk_id: str) -> Progress:
-    """Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's."""
+    """Checks the operator's permission and tenants."""
     keys = BulkOperation.objects.filter(pk=bulk_id).values_list("form_key", flat=True)
     progress = progress_of(first_or_not_found(keys, "no such bulk operation"))
     operator.require(RIGHTS[BulkVerb(progress.operation.verb)])
@@ -278,10 +278,7 @@ def results_of(
 
 
 def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
-    """Applies the action to the remaining tasks, in order, until `is_over`.
-
-    A rejection is stored as the result of its task. If the database is unavailable, the run stops.
-    """
+    """A rejection is stored as the result of its task. If the database is unavailable, the run stops."""
     progress = get(operator, bulk_id)
     form_key = progress.operation.form_key
     if progress.operation.verb == BulkVerb.CANCEL:
@@ -400,12 +397,12 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
             updated_at=tx.now_us,
         )
 
-    # Storing a batch twice is harmless, so the transaction is repeated if the outcome of its commit is unknown.
+    # Storing a batch twice is harmless.
     run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def run_step() -> bool:
-    """Works on the operation that has waited longest. Returns whether there may be more to do at once."""
+    """Returns whether there may be more to do at once."""
     running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING).order_by("run_at")
     first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
     if first is None:

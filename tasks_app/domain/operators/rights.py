@@ -69,8 +69,8 @@ class Operator:
     name: str
     rights: frozenset[str]
     request_id: str | None = None
-    application_ids: frozenset[str] | None = None  # the applications that they are restricted to; None for all
-    project_role: str | None = None  # set for a Django project's user, who has one application and no account
+    application_ids: frozenset[str] | None = None  # None for all
+    project_role: str | None = None  # only for a project's user
 
     @property
     def actor(self) -> Actor:
@@ -86,7 +86,7 @@ class Operator:
 
 
 def allowed(operator: Operator, right: Right, target: Any) -> Principal:
-    """The principal for the namespace of a row. Raises PermissionDenied, and NotFound for another tenant's row."""
+    """Returns a principal for `target`'s namespace. Raises PermissionDenied, and NotFound for another tenant's row."""
     operator.require(right)
     require_own_namespace(operator, target.namespace_id, f"no such {target._meta.model_name}")
     return credentials.operator_of(target.namespace_id)
@@ -118,7 +118,7 @@ def application_ids_of(user_id: int) -> frozenset[str] | None:
 
 
 def restrict_to_applications(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
-    """Restricts the user to exactly these applications. With an empty set they see every tenant."""
+    """With an empty set, the user sees every tenant."""
 
     def run(tx: Tx) -> None:
         before, after = sorted(application_ids_of(user_id) or ()), sorted(application_ids)
@@ -133,7 +133,7 @@ def restrict_to_applications(user_id: int, user_name: str, application_ids: froz
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
-    """An application has no revision, so RevisionConflict is raised if its quotas are no longer those of `seen`.
+    """Sets the quotas. `seen` is the application as the form showed it, and RevisionConflict means that it changed.
 
     Quotas protect tenants from each other, so an operator who is restricted to applications gets PermissionDenied.
     """
@@ -146,7 +146,8 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
         )
 
     def run(tx: Tx) -> None:
-        # A limit needs exact counts. This also locks the queues and the application.
+        # This locks the application, so its quotas cannot change after the comparison. It also merges the servers'
+        # partial counts of tasks, because a limit needs exact ones.
         count_parts.close_application(tx, seen.pk)
         current = Application.objects.get(pk=seen.pk)
         if any(getattr(current, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):
@@ -221,7 +222,6 @@ def admit_project_user(application_name: str, login: Login) -> Operator:
 
 
 def project_operator(name: str, role: str, application_id: str) -> Operator:
-    """Returns an operator with the permissions of the role's group, except those that concern the whole server."""
     granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
     names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
     rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS
@@ -234,7 +234,6 @@ def _name(application_name: str, login: Login) -> str:
     The ending keeps projects from imitating each other's users. The space keeps them from imitating an account on the
     server, whose name cannot contain one.
     """
-    # Unprintable characters become escape sequences.
     user_name = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in login.user_name)
     identity = f"{application_name}/{quote(login.user_id, safe='@', errors='surrogatepass')}"
     if len(identity) > NAME_LENGTH_MAX * 2 // 3:  # leaves at least a third of the length for the user's name

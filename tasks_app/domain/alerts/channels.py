@@ -2,7 +2,8 @@
 
 `claim` stores in the column `claimed` what `sent` will become, and blocks the channel by moving `next_at` ahead.
 `confirm` copies `claimed` to `sent`, and unblocks it. An unconfirmed claim ends after `CLAIM_SECONDS`, and the next one
-describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
+describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones. A slow search
+blocks the channel too, to spare the database.
 
 A token bucket limits each channel's rate. The row stores only the time at which it is full again, `refilled_at`.
 """
@@ -90,7 +91,7 @@ def _record_empty_search(lease: RowLease[AlertChannel], sent: dict[str, _Sent], 
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
-    """Chooses the first problem, or the one after an unconfirmed claim, whose text may be refused every time."""
+    """Chooses the first problem. After an unconfirmed alert it takes the next, in case that text is always refused."""
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):
         claimed_at = _Sent(*claimed.get(problem.key, ())).at

@@ -2,7 +2,9 @@
 
 A description has only names, counts and times, because payloads, results and errors may contain secrets.
 
-A queue is stalled if it is not paused, and had a starving priority at the last observation.
+A queue is *stalled* if it is not paused, and at the last measurement (`upkeep/observation.py`) a task in it was
+*starving*: due for longer than `ORBIT_STARVATION_ALERT_MS`. The first tasks of each lane, handler and tier show why. A
+sequence is *halted* if its head has failed.
 """
 
 from collections import Counter, defaultdict
@@ -36,11 +38,11 @@ _CAUSES: Final = {
     Cause.RESTORED: "the database was restored from a backup",
 }
 
-GROUPS_MAX: Final = 100  # of a queue's claim index, whose first tasks are examined
+GROUPS_MAX: Final = 100  # combinations of lane, handler and tier that are examined in a queue
 _NO_WORKER: Final = "no worker is connected to the queue"
 _NO_HANDLER: Final = "no connected worker can run these tasks"
 _BACKLOG: Final = "the workers do not keep up"
-# Every other reason is a backlog. Those that come and go within one must not each cause an alert.
+# Any other reason is reported as `_BACKLOG`. Those alternate during one backlog, and must not each cause an alert.
 _REASONS: Final = {
     Reason.NO_COMPATIBLE_WORKER: _NO_HANDLER,
     Reason.QUEUE_HELD: "a snoozed task holds the queue",
@@ -62,10 +64,10 @@ class Kind(StrEnum):
     INCIDENTS = "INCIDENTS"
     DEAD_LETTERS = "DEAD_LETTERS"
     STALLED_QUEUES = "STALLED_QUEUES"
-    REFUSALS = "REFUSALS"  # in a project's outbox, which only its workers can describe
+    REFUSALS = "REFUSALS"  # entries that Orbit refused, which only the project's workers can describe
 
 
-# For each kind: the subject for one item, the subject for several, and the page that lists them all.
+# the subject for one item, that for several, and the page that lists them
 _WORDING: Final = {
     Kind.INCIDENTS: ("task has an unknown outcome", "tasks have an unknown outcome", PAGE_PATH),
     Kind.DEAD_LETTERS: ("dead letter", "dead letters", "/admin/tasks_app/task/?attention=DEAD"),

@@ -17,7 +17,7 @@ KINDS: Final = (Kind.INCIDENTS, Kind.DEAD_LETTERS, Kind.REFUSALS)
 
 
 def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, Summary] | None:
-    """Claims an alert of this kind, if one is due. `latest_at` is the time of the worker's latest refusal."""
+    """`latest_at` is the time of the worker's latest refusal."""
     if kind not in KINDS:
         raise InvalidArgument.field("kind", f"must be one of {', '.join(KINDS)}")
     has_time, needs_time = latest_at is not None, kind == Kind.REFUSALS

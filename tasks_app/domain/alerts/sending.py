@@ -1,6 +1,7 @@
 """The periodic job that logs incidents, and sends alerts to the server's mail addresses and chat webhook.
 
-Every server runs it.
+Every server runs it, but skips it while the query `next_alert_sql` gives NULL. The *backlog* searches, for stalled
+queues and dead letters, run less often than those for incidents.
 """
 
 import html

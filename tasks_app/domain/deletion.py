@@ -58,7 +58,6 @@ def _is_declared_by_running_worker(tx: Tx, plan: Plan) -> bool:
 
 
 def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: str | None = None) -> Queue:
-    """Deletes a queue that nothing uses. Idempotent."""
     # This check needs no lock: a worker that connects later only finds no tasks in the queue.
     has_worker = wait_reasons.has_worker(principal.namespace_id, queue_id)
 
@@ -102,7 +101,7 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
 
 
 def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
-    """The caller must have locked the queue and closed its count parts, so that nothing can add or end a task."""
+    """The queue must be locked and its count parts closed, so that nothing can add or end a task."""
     if queue.unfinished:
         message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"
         yield FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)

@@ -1,7 +1,11 @@
-"""Applies the rows that a relay carries from a project's outbox.
+"""Applies the rows that a relay carries from a project's outbox. `contract/outbox/rows.py` has their format.
 
 The calls of a request are accepted as a batch, and its cancels are one operation. Signals and changes of schedules are
-applied one by one. The rows of one task or schedule keep their order.
+applied one by one.
+
+A command's *subject* is its task or schedule. The commands of one subject keep their order, and so do the calls of one
+sequence. So if a row must be sent again, the later ones are not tried, and are answered WAITING. A row's *position* is
+its place in the outbox, by which Orbit recognizes one that arrives after a newer one.
 """
 
 import hashlib
@@ -67,7 +71,7 @@ _Names = Annotated[list[str], count(0, 1000)]
 class OutboxRows(Message):
     outbox: Id
     sent_at: _Number
-    rows: Annotated[list[Raw], count(1, CANCELS_MAX)]  # Each is read by itself, so that its faults concern no other.
+    rows: Annotated[list[Raw], count(1, CANCELS_MAX)]  # Each is parsed separately, so one bad row fails alone.
 
 
 class _Placed(Message, tag_field="kind"):
@@ -188,7 +192,10 @@ class Delivery:
         return answers
 
     def _apply_commands(self, rows: dict[int, _Command], outbox: str) -> dict[int, Answer]:
-        """Applies the rows up to each task's cancels, then all those cancels together, and then the rest."""
+        """Applies the commands in rounds, so that the cancels of a round can be applied together.
+
+        A command that follows a cancel of the same task waits for the next round.
+        """
         subjects = self._subjects(rows)
         answers: dict[int, Answer] = {}
         blocked: set[str] = set()
@@ -257,13 +264,17 @@ class Delivery:
 
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
         principal, task = self.principal, text_of(row.task)
-        names = {row.name, *row.deleted}  # Not the reference, which equally named schedules of other tasks share.
+        # Each of these names stores the position of its latest change. The reference would not do, because equally
+        # named schedules of other tasks share it.
+        names = {row.name, *row.deleted}
         require_latest = partial(editing.advance_position, principal.namespace_id, names, row.position_in(outbox))
         try:
             principal.require(Action.PLANS_MANAGE)
             with suppress(editing.Overtaken):
                 if task is None:
-                    run_idempotent_transaction(require_latest)  # There may be no plan to delete yet.
+                    # The position is stored even if there is no plan to delete, so that an older change cannot create
+                    # it later.
+                    run_idempotent_transaction(require_latest)
                 else:
                     times, plan_task = text_of(row.times), plan_task_of(parse_document(task, depth_max=BODY_DEPTH_MAX))
                     text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{plan_task}}}'

@@ -45,7 +45,7 @@ DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONT
 CHANGED: Final = "the task changed after it was selected"
 HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"
 REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; resolve the task individually"
-# Matches the UNKNOWN tasks for which no decision is refused or needs a further query.
+# Matches the *ordinary* UNKNOWN tasks: those for which no decision is refused or needs a further query.
 IS_ORDINARY: Final = Q(
     ~Q(steps=Steps.OPEN),
     ~Q(is_debounced=True),
@@ -133,10 +133,7 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
-    """Yields a namespace's UNKNOWN tasks in the order of their IDs, beginning after the ID `after`.
-
-    With None, nothing is yielded.
-    """
+    """If `after` is None, nothing is yielded."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
     unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
@@ -156,7 +153,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
 
 def _unknown_task(namespace_id: str, row: Mapping[str, Any]) -> UnknownTask:
     cause = _cause(row["error_code"], row["last__state"])
-    has_attempt = cause is not Cause.RESTORED  # A restore has erased the attempts after the backup.
+    has_attempt = cause is not Cause.RESTORED  # The attempt in question, if any, was lost in the restore.
     attempt_ended_at = row["last__finished_at"] if has_attempt else None
     since = from_datetime(attempt_ended_at or row["updated_at"])
     left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
@@ -226,7 +223,7 @@ def resolve_together(
 def resolve_many(
     principal: Principal, task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor
 ) -> None:
-    """Resolves one task of a selection. Idempotent, so that an interrupted run can be repeated."""
+    """Resolves one task of a selection, even if it is not ordinary. Idempotent, so that a run can be repeated."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
     principal.require_queue(task.queue_id)

@@ -1,7 +1,9 @@
-"""Data classes for work on attempts: the claimant, the items of a worker's messages, and their results.
+"""Data classes for work on attempts: the items of a worker's messages, and their results.
 
 Each item is one object that passes through all layers. The protocol parses it, the connection adds the fields that the
 worker does not send, and the domain applies it and returns a `Result`. Results and details are JSON text as sent.
+
+`Claimant` is what a claim must know about a worker, and `Starter` what a start must know.
 """
 
 import hashlib
@@ -43,15 +45,17 @@ FREES_SLOT: Final = (Answer.COMMITTED, Answer.ALREADY, Answer.LOST)
 
 @dataclass(slots=True)
 class AttemptRef:
-    """Identifies an attempt. The worker sends attempt id and fencing token; its connection adds the rest."""
+    """The worker sends the attempt's ID and fencing token, and its connection adds the rest."""
 
     task_id: str
     attempt_id: str
     fencing_token: int
     namespace_id: str
-    # True if the claim has started the attempt, but its code never ran: the offer was not sent, or the worker says so.
+    # The claim has started the attempt, but its code never ran, so a release must undo that start. Either the offer was
+    # not sent, or the worker says so.
     unsent: bool = False
-    may_be_unsafe: bool = False  # Claims for its session may also start tasks that are not safe to repeat.
+    # Allows that even for a task that is not safe to repeat, because claims for this session start those too.
+    may_be_unsafe: bool = False
     queue_scope: frozenset[str] | None = None
 
 
@@ -69,7 +73,7 @@ class Claimant:
 class Declaration(NamedTuple):
     """How a worker can find out whether an interrupted attempt of a handler took effect."""
 
-    is_atomic: bool = False  # The handler commits a completion record together with its work.
+    is_atomic: bool = False
     # Set if the handler has a reconcile function: how long the attempt's external calls may take to arrive.
     reconcile_after_ms: int | None = None
 
@@ -156,7 +160,7 @@ class RecordedStep:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """What a task waits for. It continues after whichever comes first. `until` is an instant (microseconds)."""
+    """The task continues after whichever comes first."""
 
     until: int | None = None
     signals: tuple[str, ...] = ()
@@ -194,9 +198,9 @@ class FinishItem(Item):
     retry_after_ms: int | None = None
     wait: Wait | None = None  # The outcome WAITING has either this or `snooze`.
     next: AttemptRef | None = None
-    starter: Starter | None = None  # set if `next` is to start in the same transaction as this finish
+    starter: Starter | None = None  # set if the reserved task `next` is to start in the same transaction
     connection_id: str = ""  # the connection whose slot this frees; a claim in the same transaction may refill it
-    # Whether the task asked for a retry. Under the mode ON_REQUEST, it gets one only then. Stored digests lack it.
+    # Under the mode ON_REQUEST, the task is retried only if this is set. `digest` omits it, because stored digests do.
     retry_requested: bool = False
     # If the task is in a sequence, its queue. The finish may make the next task ready, so a claim should look there.
     successor_queue_id: str = ""
@@ -213,13 +217,12 @@ class FinishItem(Item):
         return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
     def digest(self) -> bytes:
-        """Returns a hash of this report, by which Orbit recognizes a repeat.
+        """Identifies a report that a worker sends again because it has missed the answer.
 
-        A worker sends a report again if it has missed the answer. The attempt's row stores the hash, so later releases
-        must compute it in the same way.
+        The attempt's row stores the hash, so later releases must compute it in the same way.
         """
         error: tuple[str | None, ...] = (None, None, None)
-        # The stored digest of a wait does not include its error.
+        # The error of a wait is omitted, because stored digests omit it.
         if self.error is not None and self.wait is None:
             error = (self.error.code, self.error.message, self.error.details)
         content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
@@ -234,7 +237,7 @@ class FinishItem(Item):
 
 
 def error_json(code: str, message: str, details: str | None = None, *, cause: str | None = None) -> str:
-    """Returns an error as it is stored. `details` and `cause` (another error) are JSON text, embedded verbatim."""
+    """`details` and `cause` (another error) are JSON text, embedded verbatim."""
     text = json.dumps({"code": code, "message": message}, ensure_ascii=False)
     for name, raw in (("details", details), ("cause", cause)):
         if raw is not None:

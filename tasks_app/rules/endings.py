@@ -37,7 +37,7 @@ class Report(StrEnum):
 
 @dataclass(frozen=True)
 class Running:
-    """The relevant columns of a RUNNING task. `attempts` counts its starts, including the current one."""
+    """`attempts` counts the task's starts, including the current one."""
 
     retry: RetryPolicy
     attempts: int
@@ -51,16 +51,16 @@ class Running:
     is_atomic: bool = False
     has_reconcile: bool = False  # Only an inquiry or an operator may repeat the task, even if its mode is SAFE.
     ends_with_drain: bool = False  # Its worker has stopped it in order to shut down.
-    has_made_progress: bool = False  # The attempt has completed a step, which a retry skips.
+    has_made_progress: bool = False  # It completed a step, so a shutdown of its worker uses up no retry.
 
 
 @dataclass(frozen=True)
 class Ending:
-    """The task's next state and what goes with it.
+    """The task's next state and what goes with it. This is not the stored ending that follow-up tasks read.
 
     `invalid` means that the report is not allowed in the task's situation: nothing changes and the attempt continues.
-    `retry_at` (microseconds) is set exactly for a retry. `error_code` is Orbit's own reason; None leaves the worker's
-    error as it was reported. `losses` is the task's new total.
+    `retry_at` is set exactly for a retry. `error_code` is Orbit's own reason; None leaves the worker's error as it was
+    reported. `losses` is the task's new total.
     """
 
     state: TaskState
@@ -74,7 +74,6 @@ class Ending:
 
 
 def stop_reason(running: Running, now_us: int) -> StopReason:
-    """Returns why the attempt should stop. A limit counts as passed at its exact instant."""
     if running.cancel_requested:
         return StopReason.CANCEL
     if running.deadline_at is not None and running.deadline_at <= now_us:
@@ -95,7 +94,7 @@ def ending_of(
     retry_requested: bool = False,
     retry_after_ms: int | None = None,
 ) -> Ending:
-    """Returns the ending. The last three arguments apply to a FAILED report. `random_unit` (0 to 1) sets jitter."""
+    """The last three arguments apply to a FAILED report. `random_unit` (0 to 1) sets the jitter."""
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.
@@ -221,10 +220,7 @@ def _next_attempt_at(
 def _retry(
     running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
 ) -> Ending:
-    """Schedules a retry for the time `at`. A SAFE task with a reconcile function becomes UNKNOWN instead.
-
-    Such a task is repeated only after an inquiry or an operator has found that its work did not take effect.
-    """
+    """A SAFE task with a reconcile function becomes UNKNOWN instead, until its work is found to have had no effect."""
     if running.has_reconcile and running.retry.mode == RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY

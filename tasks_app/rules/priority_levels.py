@@ -32,7 +32,6 @@ def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
 
 
 def possible_levels(priority: int) -> list[int]:
-    """Returns every level that the SDK can have chosen for a Django priority."""
     linear = round(priority * 9 / 100)  # Stored children may have a level from this mapping.
     level = bisect_right(_LEVEL_STARTS, abs(priority))
     strict = level if priority >= 0 else -level

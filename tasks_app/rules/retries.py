@@ -39,16 +39,12 @@ NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0
 
 
 def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
-    """Returns the mode of a stored task, from its two columns.
-
-    ON_REQUEST is stored as NEVER with a flag. Code that reads only `retry_mode` therefore never takes such a task for
-    safe to repeat.
-    """
+    """ON_REQUEST is stored as NEVER with a flag, so code that reads only `retry_mode` never takes it for SAFE."""
     return RetryMode.ON_REQUEST if retry_on_request else retry_mode
 
 
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
-    """Returns the backoff. `attempt_n` counts from 1, and `random_unit` in [0, 1] selects a jitter of up to ±20 %."""
+    """`attempt_n` counts from 1, and `random_unit` in [0, 1] selects a jitter of up to ±20 %."""
     if attempt_n < 1 or not 0 <= random_unit <= 1:
         raise ValueError("the attempt number must be at least 1 and the random value must be in [0, 1]")
     # Integers until the cap is applied: the power may be too large for a float.
@@ -65,7 +61,7 @@ def retry_at(
     random_unit: float,
     retry_after_ms: int | None = None,
 ) -> int | None:
-    """Returns when to retry, or None if it is not before the deadline. `retry_after_ms` replaces the backoff."""
+    """Returns None if the retry would not be before the deadline."""
     delay_ms = backoff_ms(policy, attempt_n, random_unit) if retry_after_ms is None else retry_after_ms
     at = now_us + delay_ms * US_PER_MS
     return at if deadline_at is None or at < deadline_at else None

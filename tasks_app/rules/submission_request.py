@@ -90,7 +90,7 @@ def read_batch(document: JsonNode) -> list[tuple[str, SubmitRequest]]:
 
 
 def request_of(task: Message, path: str, plain: dict[str, Any]) -> SubmitRequest:
-    """Converts a `TaskRequest`, or a part of one. `plain` is its `JsonNode.plain`. Raises for structural faults."""
+    """Converts a `TaskRequest`, or a part of one. `plain` is the same JSON as Python values."""
     members = asdict(task)
     if members["queue_id"] is None and members["queue"] is None:
         raise InvalidArgument.field(child_path(path, "queue_id"), "is required, unless queue is given")
@@ -155,12 +155,12 @@ def resolve_times(
 
 
 def time_of_call(now_us: int, enqueued_at: int | None) -> int:
-    """Returns when a task that is accepted at `now_us` was requested. The clock of its sender may be ahead."""
+    """The sender's clock may be ahead."""
     return now_us if enqueued_at is None else min(enqueued_at, now_us)
 
 
 def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:
-    """Returns the unique key for a copy of a task with the payload `edited`. That is None if the payload has changed.
+    """A copy of a task loses the unique key if its payload has changed.
 
     A key may be derived from the payload, such as "invoice-7". If the copy were edited to handle invoice 8 and kept the
     key, later calls for invoice 7 would join it, and their work would never be done.
@@ -177,7 +177,10 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
 
 
 def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
-    """Unlike `digest`, this shows which parts of two requests differ. It is None except for Django and App tasks."""
+    """Returns a digest that, unlike `digest`, shows which parts of two requests differ.
+
+    It is None except for Django and App tasks.
+    """
     # Such a call is a JSON object with the member "kwargs". Testing the text first spares parsing most other payloads.
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None

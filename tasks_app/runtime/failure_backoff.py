@@ -36,7 +36,7 @@ class FailureBackoff[T: Hashable]:
         return {item_id for item_id, (_, until) in known if until > now}
 
     def failed(self, item_id: T, error: BaseException, **names: Any) -> None:
-        """Pauses the item, or raises `error` if the row is not its cause."""
+        """Pauses the item, or raises `error` if the item is not its cause."""
         if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(item_id, (0, 0.0))[0] + 1

@@ -27,7 +27,7 @@ class _Schema(Enum):
 
 
 class FirstStart:
-    """Tracks whether the schema exists. It has no lock, because a race between threads only repeats a check."""
+    """It has no lock, because a race between threads only repeats a check."""
 
     def __init__(self) -> None:
         self._schema = _Schema.PRESENT  # assumed, unless `watch` is called

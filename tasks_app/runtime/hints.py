@@ -1,6 +1,7 @@
 """Tells this process's claim scheduler and long polls, and the other servers, about commits.
 
-A lost hint or announcement only delays them.
+A hint stays in this process. An *announcement* is a database notification without content, which makes the other
+servers poll. Losing either only causes a delay.
 """
 
 import logging
@@ -77,7 +78,7 @@ def publish(*hints: Hint) -> None:
 
 
 class Announcer:
-    """Notifies the other servers. It has no lock, because a race costs only one more notification."""
+    """It has no lock, because a race costs only one more notification."""
 
     def __init__(self) -> None:
         self._send: Callable[[], None] = _send_on_own_connection
@@ -95,7 +96,7 @@ class Announcer:
 
     @contextmanager
     def sending_with(self, send: Callable[[], None]) -> Iterator[None]:
-        """Lets a server leave the sending to its listener, so that no request waits for the database."""
+        """Lets a server send from the thread that listens for notifications, so that no request waits for that."""
         before, self._send = self._send, send
         try:
             yield

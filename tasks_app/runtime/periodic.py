@@ -1,4 +1,7 @@
-"""Calls a function repeatedly, in a thread and with a database connection of its own."""
+"""Calls a function repeatedly, in a thread and with a database connection of its own.
+
+The server regularly checks with one query which loops have no work, and sets those *idle*, so they need not query.
+"""
 
 import itertools
 import math
@@ -65,19 +68,19 @@ class Loop:
         self._thread.start()
 
     def set_idle(self, is_idle: bool) -> None:
-        """Receives the result of the server's idle poll. An idle loop skips its runs unless it is woken."""
+        """An idle loop skips its runs unless it is woken."""
         seconds = max(IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX * self.seconds)
         self._idle_until = time.monotonic() + seconds if is_idle else 0.0
         if self._has_skipped and not is_idle:
             self._wake.set()
 
     def ask_to_stop(self) -> None:
-        """Tells the loop to stop, without waiting. No further batch begins, except the one for `runs_at_stop`."""
+        """No further batch begins, except the one for `runs_at_stop`."""
         self._stopping.set()
         self._wake.set()
 
     def stop(self, *, wait_seconds: float = 1.0) -> None:
-        """Stops the loop and waits for the current batch. One that hangs is left behind, as in a crash."""
+        """Waits for the current batch. One that hangs is left behind, as in a crash."""
         self.ask_to_stop()
         self._thread.join(wait_seconds)
 
@@ -122,7 +125,7 @@ class Loop:
             batches = itertools.count() if self._paces_itself else range(BATCHES_MAX)
             for _ in batches:
                 began = time.monotonic()
-                with watchdog.watched():  # The watchdog ends the server if this batch hangs.
+                with watchdog.watched():
                     has_more = self._work()
                 if not has_more or self._stopping.is_set():
                     break
@@ -149,7 +152,7 @@ def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
 
 
 def _pause(seconds: float, failures: int) -> float:
-    """The loop's interval with jitter, so that nodes do not run in lockstep; longer with every failure."""
+    """The jitter keeps nodes from running in lockstep."""
     if failures:
         seconds = min(max(seconds, 0.5) * 2 ** min(failures, _DOUBLINGS_MAX), PAUSE_SECONDS_MAX)
     return seconds * random.uniform(1 - JITTER_RATIO, 1 + JITTER_RATIO)  # noqa: S311 - jitter

@@ -19,7 +19,7 @@ _server_checked, _migrated = threading.Event(), threading.Event()
 
 
 class DatabaseHeld(OperationalError):
-    """This process must not use the database, as when it is a copy. It counts as an outage, with a public message."""
+    """This process must not use the database, as when it is a copy. It counts as an outage, and its text is public."""
 
 
 def register(name: str, check: Check) -> None:
@@ -65,7 +65,7 @@ def _server() -> str | None:
 
 
 def _migrations() -> str | None:
-    """Checks for missing migrations. None is reverted under a running server, so one success is enough."""
+    """No migration is reverted under a running server, so one success is enough."""
     if not _migrated.is_set():
         missing = count_missing_migrations()
         if missing:

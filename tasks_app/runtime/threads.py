@@ -71,9 +71,10 @@ type _Inbox = SimpleQueue[tuple[_Job, _KeyQueue] | None]
 
 
 class BoundedPool:
-    """No key gets more than its share of the threads or the queue. A job without a key is the server's own work.
+    """A job's key is its caller. A job without one is the server's own work.
 
-    With `billed_as`, each job's processor time is recorded in `load`, for the throttle.
+    A key that already holds a thread or a place in the queue must leave some free for others (`may_take`). With
+    `billed_as`, each job's processor time is recorded in `load`, for the throttle.
     """
 
     def __init__(
@@ -124,7 +125,7 @@ class BoundedPool:
             return PoolStats(self.name, self.threads, self._running, self._waiting, self.waiting_max)
 
     def close(self, *, wait_seconds: float) -> bool:
-        """Refuses new work and finishes the queued work. True if all threads ended within `wait_seconds`."""
+        """Queued work is still done. Returns whether all threads ended in time."""
         with self._lock:
             self._closed = True
             workers = list(self._workers)

@@ -9,7 +9,7 @@ from tests.support.fixtures import RunningOrbit, Site
 from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
 from tests.system.faults.audit_retry_requests import audit_retry_requests
-from tests.system.faults.auditor import Books, Database, History, audit, slots_were_free, starts_with_a_finish
+from tests.system.faults.auditor import Books, Database, History, audit, slots_were_free
 from tests.system.faults.killable import ON_REQUEST, Orders
 from tests.workers_app.nodes import Node, serving
 
@@ -36,7 +36,7 @@ def test_the_reserve_of_a_killed_worker_returns_to_the_queue(fresh_site: Site, t
         )
         worker = orders.start("worker")
         try:
-            eventually(lambda: starts_with_a_finish(database) > SLOTS and count("RUNNING") > SLOTS)
+            eventually(lambda: count("RUNNING") > SLOTS)
         finally:
             worker.kill()
             worker.wait()

@@ -114,7 +114,7 @@ def test_a_program_can_build_its_own_worker():
         queue_ids = [orbit.create_queue(name).queue_id for name in ("default", "email")]
         handlers = Handlers()
 
-        register(handlers, "default", in_worker=True)
+        register(handlers, "default")
         worker = task_worker(concurrency=2)
 
         assert path in discover("default") and handlers.get(path, "v1") is not None

@@ -93,11 +93,8 @@ def discover(alias: str) -> dict[str, DjangoTask]:
     return {path: task for (task_alias, path), task in OrbitBackend.known_tasks.copy().items() if task_alias == alias}
 
 
-def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None:
-    """Add the Django tasks of a backend to `handlers`. Raises ConfigError.
-
-    `in_worker` has no effect: a worker refreshes the database connections around every handler.
-    """
+def register(handlers: Handlers, alias: str) -> None:
+    """Add the Django tasks of a backend to `handlers`. Raises ConfigError."""
     # Loading the middleware here reports an invalid setting together with its alias.
     load_middleware(orbit_backend(alias).options.get("MIDDLEWARE", ()), f"TASKS[{alias!r}]: MIDDLEWARE")
     for task in discover(alias).values():

@@ -1,7 +1,8 @@
 """Parses a subscriber's request, and selects its messages from the pages of the feed.
 
 A subscriber must get every entry from the time `complete_from`. If retention has deleted an unread one, that is a
-*gap*, which ends the subscription.
+*gap*, which ends the subscription. That time only defines gaps. The subscriber's `Place`, which is a position and the
+time `since`, selects the entries.
 """
 
 import time

@@ -1,7 +1,7 @@
 """Searches admin lists. Each search mode returns a `Match`, which `_advise` copies into the list's `Scan`.
 
 If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise it is *broad*, and
-the list scans. Either way, no match is dropped.
+the list scans. Either way, no match is dropped. A match's `candidates` supply likely keys in place of that scan.
 """
 
 from collections.abc import Callable, Sequence
@@ -75,8 +75,9 @@ class SearchMixin:
                     break
                 matches[mode.name] = match
         if not matches:
-            scan.is_indexed = True
+            scan.is_indexed = True  # An empty result needs no scan.
             return queryset.none(), False
+        # The combined scan may not reach old rows, so each mode that can reach them is also kept by itself.
         for name, match in matches.items():
             if len(matches) > 1 and match.has_shortcut:
                 alone = replace(scan, search_mode=name, shortcuts=[])
@@ -137,6 +138,7 @@ def _any_of(matches: Sequence[Match]) -> Match:
 
 
 def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Tells `scan` how to find the matches cheaply, and returns the matching rows."""
     if match.is_indexed:
         # The match lists its primary keys. That beats the index range or candidates that a filter has set.
         scan.is_indexed, scan.narrowed, scan.candidates = True, None, None

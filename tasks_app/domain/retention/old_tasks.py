@@ -56,6 +56,7 @@ def _has_expired(task: _OldTask, now_us: int) -> bool:
 
 
 def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> set[str]:
+    """Returns those with a descendant that has not expired. A task without attempts has no children."""
     is_live = "t.finished_at IS NULL OR t.finished_at >= %s OR (t.attention IS NOT NULL AND t.finished_at >= %s)"
     cutoffs = [now_us - days * US_PER_DAY for days in (settings.ORBIT.retain_tasks_days, dead_letters_days())]
     return task_trees.tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
@@ -74,6 +75,7 @@ def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
+    """Returns the dead letters that still have a place in a sequence, which waits for their replay or dismissal."""
     dead_ids = [task.task_id for task in tasks if task.attention and task.sequence_key]
     if not dead_ids:
         return set()
@@ -162,7 +164,7 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
 
 
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
-    """Maps each replay to its first original's parent. If that had ended by then, the replay has no `Child` row."""
+    """Maps each replay to its first original's parent. The replay of an ended parent's child has no `Child` row."""
     first_originals = {}
     for task_id, chain in chains(task_ids, "replayed_from").items():
         if len(chain) > 1:

@@ -1,7 +1,8 @@
 """Reads deliveries, and moves them between their stages.
 
 Several attempts and the synchronizer may compete for one delivery. So each change either locks the row, or returns
-False if the row has changed since it was read.
+False if the row has changed since it was read. Here, a `Step` is a transition between stages, and an `Ending` the
+outcome of one run.
 """
 
 import json
@@ -80,20 +81,23 @@ def end(delivery: Delivery, ending: Ending) -> bool:
     if ending.state is State.WAITING:
         fields["starts_at"] = ending.due_at or time.time()
     else:
+        # Both flags outlast a replay, so that a chord counts the task once and its chain is sent once.
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
+    # OVERRULE replaces a result that is already stored, because Orbit's final state differs from it.
     step = Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE
     return _update_row(step, delivery, fields)
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
-    """Queue the delivery for the replay `task_id`, with its original message."""
+    """Queue the delivery for the replay `task_id`, with its original message. The synchronizer checks it first."""
     fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
     return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
+    """Store the ID of its task, which the synchronizer has learned before any attempt."""
     return _take_step(Step.LINK, delivery, {"task_id": task_id})
 
 
@@ -116,6 +120,7 @@ def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
 
 
 def abandon(delivery: Delivery) -> bool:
+    """Record that its attempt was lost. Only one synchronizer gets True."""
     return _take_step(Step.ABANDON, delivery, stages.ABANDONED_MARK)
 
 

@@ -64,7 +64,8 @@ class UnsafeStarts:
     tasks: list[TaskRow] = field(default_factory=list)
 
     def admit(self, task: TaskRow) -> bool:
-        if len(self.tasks) >= self.limit:
+        task_ids = {task.task_id, *(admitted.task_id for admitted in self.tasks)}  # A retry admits its tasks again.
+        if len(task_ids) > self.limit:
             return False
         self.tasks.append(task)
         return True

@@ -83,9 +83,9 @@ def intercept(monkeypatch: pytest.MonkeyPatch, instead: Callable[..., Any]) -> N
 
 
 def set_constant(monkeypatch: pytest.MonkeyPatch, name: str, value: object) -> None:
-    """Set a constant of `shared.outbox`, which the SDK and the server import under different names."""
+    """Set a constant of `contract.outbox`, which the SDK and the server import under different names."""
     for package in ("orbit_sdk", "tasks_app"):
-        monkeypatch.setattr(f"{package}.shared.outbox.{name}", value)
+        monkeypatch.setattr(f"{package}.contract.outbox.{name}", value)
 
 
 def outcomes() -> dict[str, tuple[str, str]]:

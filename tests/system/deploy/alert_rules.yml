@@ -1,5 +1,5 @@
 # Unit tests of the shipped rules, for `promtool test rules`. The labels that tell the cases apart are queue names.
-rule_files: [../../docs/deploy/prometheus/orbit-alerts.yml]
+rule_files: [../../../docs/deploy/prometheus/orbit-alerts.yml]
 tests:
   - name: A queue without workers pages while others work; a slow, paused or busy one does not.
     interval: 1m

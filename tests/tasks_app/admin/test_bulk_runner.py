@@ -66,6 +66,7 @@ def test_a_stop_during_a_step_holds_until_somebody_resumes(world: World, operato
 
     with monkeypatch.context() as patched:
         patched.setattr(bulk, "run", stopped_meanwhile)
+        patched.setattr("tasks_app.domain.controls.bulk_actions.TRANSACTION_TASKS_MAX", 1)
         bulk.run_step()
     page = text(finished(operator, address))
     assert "1 of 2 replayed" in page and "Stopped" in page

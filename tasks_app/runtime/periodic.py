@@ -97,7 +97,7 @@ class Loop:
             is_woken = self._wait_for_next_run(failures)
             if self._stopping.is_set():
                 break
-            is_idle = time.monotonic() < self._idle_until
+            is_idle = time.monotonic() < min(self._idle_until, self._due_at())
             self._has_skipped = may_skip and is_idle and not is_woken
             if not self._has_skipped and not first_start.holds_work():
                 failures = self._run_batches(failures)

@@ -210,3 +210,11 @@ def test_a_loop_runs_when_known_work_is_due_before_its_interval_ends(work: Work,
     run(Loop("due", 3600, work, due_at=time.monotonic))
 
     eventually(lambda: work.calls >= 2)
+
+
+def test_an_idle_loop_runs_when_known_work_is_due(work: Work, run) -> None:
+    loop = Loop("due", 3600, work, due_at=lambda: 0.0)
+    loop.set_idle(True)
+    run(loop)
+
+    eventually(lambda: work.calls >= 3, 10)

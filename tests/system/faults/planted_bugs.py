@@ -334,7 +334,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a plan forgets what came due while the database was away",
                 "instants have None",
                 "tasks_app/domain/plans/firing.py",
-                "        raise  # nothing is recorded: the next pass retries with the same identity\n",
+                "        raise  # Nothing is recorded, so the next pass tries again with the same idempotency key.\n",
                 "        return None\n",
             ),
         ],

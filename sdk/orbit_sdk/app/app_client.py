@@ -14,7 +14,7 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
-from orbit_sdk.lazy import project_part
+from orbit_sdk.worker.project_parts import project_part
 
 
 class AppClient:

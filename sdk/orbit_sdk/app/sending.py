@@ -9,7 +9,6 @@ from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.lazy import project_part
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
@@ -18,6 +17,7 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
+from orbit_sdk.worker.project_parts import project_part
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 T = TypeVar("T")

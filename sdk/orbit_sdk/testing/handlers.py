@@ -11,7 +11,7 @@ from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
-from orbit_sdk.simulation.attempts import LocalAttempt
+from orbit_sdk.testing.simulation.attempts import LocalAttempt
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 

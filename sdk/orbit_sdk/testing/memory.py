@@ -9,8 +9,8 @@ from orbit_sdk.app import App
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.states import Policy
+from orbit_sdk.testing.simulation.orbit import SimulatedOrbit
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
@@ -45,7 +45,7 @@ class InMemoryOrbit(SimulatedOrbit):
         if handlers is None:
             if not is_in_a_django_project():
                 raise ConfigError("outside a Django project, pass your App or Worker: run_pending(app)")
-            from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
+            from orbit_sdk.contrib.django.testing import run_project  # not at the top: it needs Django
 
             return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
         return super().run_pending(handlers, limit=limit)
@@ -59,7 +59,7 @@ class InMemoryOrbit(SimulatedOrbit):
             raise TypeError(f"task must be a Django task, not {type(task).__name__}")
         if is_in_event_loop():
             raise ConfigError("enqueued() reads the outbox: in an async test, call it through sync_to_async")
-        from orbit_sdk.testing.django_project import arguments_of  # not at the top: it needs Django
+        from orbit_sdk.contrib.django.testing import arguments_of  # not at the top: it needs Django
 
         self._send_outbox()
         with self.store.lock:
@@ -86,7 +86,7 @@ class InMemoryOrbit(SimulatedOrbit):
         may_query = not is_in_event_loop()  # Django refuses a query in an event loop.
         has_entries = self in in_memory.with_outbox_entries  # A test that has written none may have no database.
         if has_entries and may_query:
-            from orbit_sdk.testing.django_project import relay_outbox  # not at the top: it needs Django
+            from orbit_sdk.contrib.django.testing import relay_outbox  # not at the top: it needs Django
 
             relay_outbox(self)
 

@@ -21,13 +21,13 @@ from orbit_sdk.credentials import Credentials, UnknownQueue
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, UnverifiableResponse
-from orbit_sdk.internals import asgiref, optional, python
-from orbit_sdk.internals.checking import expect, warn
-from orbit_sdk.internals.django import check_django
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
+from orbit_sdk.worker.internals import asgiref, optional, python
+from orbit_sdk.worker.internals.checking import expect, warn
+from orbit_sdk.worker.internals.django import check_django
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import use_json_output
 from orbit_sdk.worker.reporting.masking.sentry import hide_payloads

@@ -9,8 +9,8 @@ from datetime import timedelta
 from typing import Any
 
 from orbit_sdk import App, Config, Debounce, OrbitClient, RetryPolicy, StartRate, SubmitTask, TaskState
-from orbit_sdk.simulation.dispatch import start_next
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
+from orbit_sdk.testing.simulation.dispatch import start_next
 from orbit_sdk.worker.handling.handlers import Handlers
 
 

@@ -13,9 +13,9 @@ from django.test import Client
 
 from orbit_sdk import Credentials, Done, Fail, NotDone, OrbitClient, Worker
 from orbit_sdk.encoding.wire import Request, Response
-from orbit_sdk.simulation import store
-from orbit_sdk.simulation.dispatch import start_next
 from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk.testing.simulation import store
+from orbit_sdk.testing.simulation.dispatch import start_next
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.values import Offer

@@ -12,8 +12,8 @@ from orbit_sdk.contrib.django.outbox import cancels
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.simulation.orbit import _MemoryTransport
 from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk.testing.simulation.orbit import _MemoryTransport
 from tasks_app.models import AuditEntry, Task
 from tests.support.sdk.relays import node as node
 from tests.support.sdk.relays import outbox_statements, outcomes, write

@@ -40,9 +40,9 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals.checking import ADVICE
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.submission_rules import check_submission
+from orbit_sdk.worker.internals.checking import ADVICE
 
 _NEED_DEFAULT = {
     "task_protocol": ("E011", "Remove it to use protocol 2."),

@@ -18,7 +18,7 @@ from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.logfile import LogFile
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals.checking import require
+from orbit_sdk.worker.internals.checking import require
 
 CONTROL = f"{__name__}:control_for"
 BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django-db' of django-celery-results"

@@ -25,8 +25,8 @@ from celery.worker.request import Request
 from kombu import Connection, pools
 from kombu.resource import Resource
 
-from orbit_sdk.internals.checking import Names, expect, problems_in, require
-from orbit_sdk.internals.python import members_of
+from orbit_sdk.worker.internals.checking import Names, expect, problems_in, require
+from orbit_sdk.worker.internals.python import members_of
 
 Around = Callable[[Callable[[], Any]], Any]  # gets a call, and makes it or replaces it
 Interceptor = Callable[..., Any]  # gets a method of a result backend, followed by the arguments of its call

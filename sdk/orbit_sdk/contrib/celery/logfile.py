@@ -8,7 +8,7 @@ from logging.handlers import WatchedFileHandler
 
 from celery.utils.nodenames import default_nodename, node_format
 
-from orbit_sdk.internals.python import all_loggers
+from orbit_sdk.worker.internals.python import all_loggers
 
 _log = logging.getLogger("orbit_sdk.celery")
 _package_log = logging.getLogger("orbit_sdk")

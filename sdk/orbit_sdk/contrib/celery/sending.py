@@ -28,10 +28,10 @@ from orbit_sdk.contrib.celery.transactions import note_sent
 from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.names import reference_of
-from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
+from orbit_sdk.worker.internals.django import open_blocks
 
 _log = logging.getLogger("orbit_sdk.celery")
 FIRST_CHECK_SECONDS = 60.0  # until a delivery is first compared with its task

@@ -21,7 +21,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.atomic.callbacks import sends_through_outbox
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.names import reference_of
-from orbit_sdk.internals.django import commit_hooks, has_test_case_block, open_blocks, runs_commit_hooks
+from orbit_sdk.worker.internals.django import commit_hooks, has_test_case_block, open_blocks, runs_commit_hooks
 
 _CANNOT_WAIT = (
     "cannot wait for the result here: the task is sent when this transaction commits. Wait after the atomic block, or "

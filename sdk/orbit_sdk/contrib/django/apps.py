@@ -8,8 +8,8 @@ from django.db.models import Model
 from orbit_sdk.contrib.django.server.options import hide_secret_settings
 from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.credentials import Credentials, register_project
-from orbit_sdk.internals.django import admin_sites, check_django
-from orbit_sdk.lazy import PROJECT_PARTS
+from orbit_sdk.worker.internals.django import admin_sites, check_django
+from orbit_sdk.worker.project_parts import PROJECT_PARTS
 
 
 class OrbitConfig(AppConfig):

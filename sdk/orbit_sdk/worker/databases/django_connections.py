@@ -19,10 +19,10 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
 
-from orbit_sdk.internals.asgiref import use_executor
-from orbit_sdk.internals.django import open_blocks, take_pools
-from orbit_sdk.internals.python import members_of
 from orbit_sdk.worker.databases.guard import TASK_WAIT_SECONDS, guard_new_connections, guard_of
+from orbit_sdk.worker.internals.asgiref import use_executor
+from orbit_sdk.worker.internals.django import open_blocks, take_pools
+from orbit_sdk.worker.internals.python import members_of
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 

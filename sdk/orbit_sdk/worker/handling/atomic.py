@@ -25,9 +25,9 @@ from orbit_sdk.errors import (
     OrbitError,
     PermissionDenied,
 )
-from orbit_sdk.lazy import project_part
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
+from orbit_sdk.worker.project_parts import project_part
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.children import Parent
 from orbit_sdk.worker.workflows.journal import require_room

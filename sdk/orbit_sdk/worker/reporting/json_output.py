@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import TextIO
 
-from orbit_sdk.internals.python import all_loggers
+from orbit_sdk.worker.internals.python import all_loggers
 
 _VARIABLE = "_ORBIT_JSON_OUTPUT"  # tells the processes of `process=True` handlers to write JSON too
 

@@ -11,8 +11,8 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Protocol
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.internals.python import start_resource_tracker
 from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.internals.python import start_resource_tracker
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.running import processes
 from orbit_sdk.worker.running.overseers import Overseer, SetOverseer

@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, TypeVar
 
-from orbit_sdk.internals.asgiref import is_called_from_a_loop, using_loop
 from orbit_sdk.worker.handling.context import OfferedTask
+from orbit_sdk.worker.internals.asgiref import is_called_from_a_loop, using_loop
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop

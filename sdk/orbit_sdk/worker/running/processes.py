@@ -30,10 +30,10 @@ from typing import Any, NoReturn
 
 from orbit_sdk.contract.stop_signals import STOP_SIGNALS
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.internals.python import is_importing_main_module
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
+from orbit_sdk.worker.internals.python import is_importing_main_module
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.reporting.child_logging import inherit_logging
 from orbit_sdk.worker.reporting.json_output import inherit_json_output

@@ -22,7 +22,7 @@ from typing import NamedTuple, NoReturn
 
 from orbit_sdk.contract.stop_signals import STOP_SIGNALS, ExitTimer
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.internals.python import before_joining_threads, run_atexit_handlers
+from orbit_sdk.worker.internals.python import before_joining_threads, run_atexit_handlers
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.system.execs import replace_process
 from orbit_sdk.worker.running.system.forks import stop_signals_blocked

@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 
 from orbit_sdk.contract.stop_signals import ExitTimer
-from orbit_sdk.internals.python import before_joining_threads, run_atexit_handlers
+from orbit_sdk.worker.internals.python import before_joining_threads, run_atexit_handlers
 from orbit_sdk.worker.session.lease_clock import elapsed
 
 EXIT_SECONDS = 5.0

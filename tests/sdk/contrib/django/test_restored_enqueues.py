@@ -9,8 +9,8 @@ from orbit_sdk import App, Config, SubmitTask, chain
 from orbit_sdk.contrib.django import outbox, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.simulation.attempts import LocalAttempt
 from orbit_sdk.testing import orbit_in_memory, run_handler
+from orbit_sdk.testing.simulation.attempts import LocalAttempt
 from tests.support.sdk.backend import settings_of
 
 pytestmark = pytest.mark.django_db

@@ -24,10 +24,10 @@ from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worke
 from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
-from orbit_sdk.internals.python import add_finalizer
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.internals.python import add_finalizer
 from orbit_sdk.worker.running.django_project import load_django_project
 
 _thread = threading.local()

@@ -43,7 +43,7 @@ from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.internals.django import mark_as_from_command_line
+from orbit_sdk.worker.internals.django import mark_as_from_command_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.stuck import WorkerStuck

@@ -35,8 +35,8 @@ from orbit_sdk.contrib.django.atomic.holds import PostponedRows
 from orbit_sdk.contrib.django.defining import tenant_activation
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
 from orbit_sdk.tasks.controls import Controls
+from orbit_sdk.worker.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
 from orbit_sdk.worker.workflows.caller import Caller
 
 Callback = Callable[[], object]

@@ -18,9 +18,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.internals.django import add_execute_wrapper, is_in_durable_block
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker.databases.django_connections import known_connections
+from orbit_sdk.worker.internals.django import add_execute_wrapper, is_in_durable_block
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows.caller import Caller
 

@@ -25,12 +25,12 @@ from orbit_sdk.contrib.django.atomic.databases import database_of, has_records, 
 from orbit_sdk.contrib.django.atomic.escapes import refusing_escapes
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.databases.django_connections import borrowed_blocks
 from orbit_sdk.worker.databases.drivers import refuses_writes
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.databases.outages import is_caused_by_outage
 from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable, submit_children
+from orbit_sdk.worker.internals.django import open_blocks
 from orbit_sdk.worker.outcomes import Fail
 
 KEY_REUSE_SECONDS = 90 * 86_400  # Orbit keeps an idempotency key for at least this long.

@@ -30,11 +30,11 @@ from orbit_sdk.contrib.django.defining.submissions import task_parameters
 from orbit_sdk.contrib.django.destinations import main_policy
 from orbit_sdk.contrib.django.server.mounts import has_project_login, mounts
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals.checking import ADVICE, problems_in
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, signature_warning
-lazy from orbit_sdk.internals import asgiref, django, optional, python
+from orbit_sdk.worker.internals.checking import ADVICE, problems_in
 lazy from orbit_sdk.tasks.submission_rules import check_submission
+lazy from orbit_sdk.worker.internals import asgiref, django, optional, python
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend

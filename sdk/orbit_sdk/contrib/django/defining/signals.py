@@ -9,7 +9,7 @@ from django.dispatch import Signal
 from django.tasks import signals
 
 from orbit_sdk.contrib.django import compat
-from orbit_sdk.internals.django import count_receivers
+from orbit_sdk.worker.internals.django import count_receivers
 
 
 def send(name: str, sender: type, task_result: compat.TaskResult) -> None:

@@ -6,7 +6,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import InterfaceError, OperationalError
 
 from orbit_sdk.contract.driver_errors import database_errors_in_one_line
-from orbit_sdk.internals.django import is_from_command_line
+from orbit_sdk.worker.internals.django import is_from_command_line
 
 
 class DatabaseCommand(BaseCommand):

@@ -18,7 +18,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.signals import post_migrate, pre_migrate
 
 from orbit_sdk.contract.schema_changes import LOCK_TIMEOUT_MS, LOCK_WAIT_TIMEOUT, WaitReporter, is_repetition
-from orbit_sdk.internals.django import add_execute_wrapper, remove_execute_wrapper
+from orbit_sdk.worker.internals.django import add_execute_wrapper, remove_execute_wrapper
 
 _LOCK_NOT_AVAILABLE = "55P03"
 # The project's own tables may refer to Orbit's, so only the statement's target counts.

@@ -20,7 +20,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from orbit_sdk.client import in_memory
 from orbit_sdk.contract import notifications
 from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
-from orbit_sdk.internals.django import runs_commit_hooks
+from orbit_sdk.worker.internals.django import runs_commit_hooks
 
 _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload with which a busy sender announces a longer silence

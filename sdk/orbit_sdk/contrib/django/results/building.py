@@ -46,12 +46,12 @@ from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.errors import NotFound, OrbitError
-from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.options import KEY_OPTIONS
 from orbit_sdk.tasks.reading import FoundTask, TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.internals.django import set_return_value
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 if TYPE_CHECKING:

@@ -36,7 +36,6 @@ from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
@@ -59,6 +58,7 @@ from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
+from orbit_sdk.worker.internals.django import set_return_value
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
 from orbit_sdk.worker.running.execution import will_raise, will_return
 from orbit_sdk.worker.running.lasting_loop import lasting_loop

@@ -29,16 +29,16 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.contrib.django.worker.execution import run_attempt
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import FailedPrecondition
-from orbit_sdk.internals.django import run_immediately
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask, Task
-from orbit_sdk.simulation.orbit import SimulatedOrbit
-from orbit_sdk.simulation.store import TaskRow
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.testing.simulation.orbit import SimulatedOrbit
+from orbit_sdk.testing.simulation.store import TaskRow
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.internals.django import run_immediately
 from orbit_sdk.worker.outcomes import Fail, Report, failure
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 

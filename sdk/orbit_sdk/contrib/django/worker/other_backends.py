@@ -12,7 +12,7 @@ from django.tasks.backends.immediate import ImmediateBackend
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 from orbit_sdk.contrib.django.defining.payloads import Call, encoded, restore_arguments, types_of
 from orbit_sdk.contrib.django.defining.task import OrbitTask
-from orbit_sdk.internals.django import check_django, convert_return_values
+from orbit_sdk.worker.internals.django import check_django, convert_return_values
 from orbit_sdk.worker.outcomes import Fail
 
 _immediate_task: ContextVar[DjangoTask | None] = ContextVar("orbit_immediate_task", default=None)

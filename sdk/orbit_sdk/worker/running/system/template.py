@@ -30,9 +30,9 @@ from logging.handlers import BufferingHandler, RotatingFileHandler, TimedRotatin
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import NoReturn, Self
 
-from orbit_sdk.internals import python
-from orbit_sdk.internals.checking import require
-from orbit_sdk.internals.python import FORK_NAMES, run_fork_handlers
+from orbit_sdk.worker.internals import python
+from orbit_sdk.worker.internals.checking import require
+from orbit_sdk.worker.internals.python import FORK_NAMES, run_fork_handlers
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.system.forks import detach_on_fork, detach_private_descriptors, stop_signals_blocked
 

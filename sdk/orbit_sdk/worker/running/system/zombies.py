@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
-from orbit_sdk.internals.python import child_handle_class
+from orbit_sdk.worker.internals.python import child_handle_class
 
 POLL_SECONDS = 1.0
 _PR_GET_CHILD_SUBREAPER = 37

@@ -90,7 +90,7 @@ def kind(request, orbit):
 
 @pytest.fixture(autouse=True)
 def no_time_passes_in_the_outbox(monkeypatch):
-    monkeypatch.setattr("orbit_sdk.simulation.store.Store._time_since", lambda store, real_time: timedelta(0))
+    monkeypatch.setattr("orbit_sdk.testing.simulation.store.Store._time_since", lambda store, real_time: timedelta(0))
 
 
 def lifetime(row):

@@ -37,8 +37,8 @@ from orbit_sdk.contrib.django.worker.serving import ProjectService
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
-from orbit_sdk.internals.django import command_line, is_from_command_line
 from orbit_sdk.worker.databases.guard import guard_connections
+from orbit_sdk.worker.internals.django import command_line, is_from_command_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import inherit_json_output, is_console, use_json_output

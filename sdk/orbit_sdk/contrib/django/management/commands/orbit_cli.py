@@ -15,7 +15,7 @@ from orbit_sdk.contrib.django.destinations import main_backend, orbit_backends
 from orbit_sdk.contrib.django.server.project_credentials import project_credentials
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals.django import command_line
+from orbit_sdk.worker.internals.django import command_line
 
 
 class Command(BaseCommand):

@@ -41,8 +41,8 @@ from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
 from orbit_sdk.contrib.django.sharing.leases import Lease
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.errors import InvalidRequest, OrbitError
-from orbit_sdk.internals.django import can_delete_in_sql
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
+from orbit_sdk.worker.internals.django import can_delete_in_sql
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 from orbit_sdk.contract.child_counts import by_outcome
 from orbit_sdk.contract.idempotency_keys import cause_in
 from orbit_sdk.models.batches import ENQUEUED_HEADER
-from orbit_sdk.simulation.store import Store, TaskRow
-from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.testing.simulation.store import Store, TaskRow
+from orbit_sdk.testing.simulation.submissions import Refused
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
 _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED, TaskState.UNKNOWN)

@@ -10,9 +10,9 @@ from typing import Any
 from orbit_sdk.contract import gathers
 from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.models.tasks import Receipt
-from orbit_sdk.simulation.rows import TaskRow, as_json
-from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.states import TaskState
+from orbit_sdk.testing.simulation.rows import TaskRow, as_json
+from orbit_sdk.testing.simulation.submissions import Refused
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.workflows import step_codec
 

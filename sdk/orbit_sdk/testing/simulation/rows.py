@@ -9,8 +9,8 @@ from orbit_sdk.contract.limits import ERASED_MESSAGE, RECONCILED_HOLD
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
 from orbit_sdk.states import TaskState
+from orbit_sdk.testing.simulation.fairness import KeySettings, QueueKeys
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:

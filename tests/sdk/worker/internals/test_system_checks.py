@@ -9,7 +9,7 @@ import psycopg  # noqa: F401 (as the backend of a project with a pool does)
 import pytest
 from django.core.checks import Tags, run_checks
 
-from orbit_sdk.internals import python
+from orbit_sdk.worker.internals import python
 from tests.support.server import ROOT
 
 POOLED = {"default": {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"pool": True}}}

@@ -16,7 +16,7 @@ from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.encoding.jsoncodec import decode, encode
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
-from orbit_sdk.simulation.plans import ScheduleClock
+from orbit_sdk.testing.simulation.plans import ScheduleClock
 from orbit_sdk.worker.handling.handlers import Handlers
 
 

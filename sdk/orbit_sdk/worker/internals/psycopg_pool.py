@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from orbit_sdk.internals.checking import Names
+from orbit_sdk.worker.internals.checking import Names
 
 NAMES = (Names("psycopg_pool:ConnectionPool", ("_check",), lambda kind: kind(open=False, name="orbit-check")),)
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from orbit_sdk.contract.limits import ENDINGS_MAX, EndingKind
-from orbit_sdk.simulation.store import Store
+from orbit_sdk.testing.simulation.store import Store
 
 
 def watch_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:

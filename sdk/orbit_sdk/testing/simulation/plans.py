@@ -10,9 +10,9 @@ from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract import cron
-from orbit_sdk.simulation.store import Store
-from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.tasks.schedules import TaskPlan
+from orbit_sdk.testing.simulation.store import Store
+from orbit_sdk.testing.simulation.submissions import Refused
 
 FIRINGS_MAX = 1000  # of one schedule, for one call of `advance`
 

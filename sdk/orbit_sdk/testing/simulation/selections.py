@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import canonical
-from orbit_sdk.simulation.store import Store, TaskRow
-from orbit_sdk.simulation.submissions import Refused, check_name
 from orbit_sdk.states import Decision, TaskState
+from orbit_sdk.testing.simulation.store import Store, TaskRow
+from orbit_sdk.testing.simulation.submissions import Refused, check_name
 
 Json = dict[str, Any]
 _REASON_LENGTH_MAX = 1000

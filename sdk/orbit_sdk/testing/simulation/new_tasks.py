@@ -8,9 +8,9 @@ from typing import Any
 from orbit_sdk.contract.limits import tags_of_child
 from orbit_sdk.contract.outbox.rows import remaining_wait_ms
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.simulation.rows import QueueRow, TaskRow
-from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, invalid
 from orbit_sdk.states import TaskState
+from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow
+from orbit_sdk.testing.simulation.submissions import ATTEMPTS_MAX, invalid
 
 _TASK_NUMBERS = itertools.count(1)
 

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable
 from multiprocessing import process, resource_tracker, util
 
-from orbit_sdk.internals.checking import Names
+from orbit_sdk.worker.internals.checking import Names
 
 NEWEST_TESTED = (3, 15)
 # Without these, the template refuses to start.

@@ -7,7 +7,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from orbit_sdk.internals.checking import Names, expect
+from orbit_sdk.worker.internals.checking import Names, expect
 
 # These make up the interface of a database backend, so other modules use them directly.
 _BACKEND_INTERFACE = (

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 
-from orbit_sdk.internals.checking import Names
+from orbit_sdk.worker.internals.checking import Names
 
 # Every supported version has these. One that lacks another hook does not send that kind of data either.
 _HOOKS = ("before_breadcrumb", "before_send")

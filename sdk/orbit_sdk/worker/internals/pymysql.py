@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from orbit_sdk.internals.checking import Names
+from orbit_sdk.worker.internals.checking import Names
 
 NAMES = (Names("pymysql.connections:Connection", ("_sock",), lambda kind: kind(defer_connect=True)),)
 

@@ -24,8 +24,9 @@ from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.models.batches import FROM_ACCEPTANCE_HEADER
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
-from orbit_sdk.simulation.cancellations import (
+from orbit_sdk.states import ENDS, BatchStatus, Policy, TaskState
+from orbit_sdk.testing.simulation.attempts import LocalAttempt, offer_of
+from orbit_sdk.testing.simulation.cancellations import (
     cancel_descendants,
     cancel_for_relay,
     cancel_matching,
@@ -33,18 +34,17 @@ from orbit_sdk.simulation.cancellations import (
     child_counts,
     enqueue_times,
 )
-from orbit_sdk.simulation.dispatch import start_next, waiting_reason
-from orbit_sdk.simulation.endings import confirm_endings, watch_endings
-from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
-from orbit_sdk.simulation.ordering import halts, in_order
-from orbit_sdk.simulation.outbox import OutboxRows
-from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
-from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
-from orbit_sdk.simulation.selections import UnknownTasks, run_matching_now, run_now
-from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
-from orbit_sdk.simulation.submissions import Refused, check_name, invalid
-from orbit_sdk.simulation.subscriptions import PollingClient, async_client
-from orbit_sdk.states import ENDS, BatchStatus, Policy, TaskState
+from orbit_sdk.testing.simulation.dispatch import start_next, waiting_reason
+from orbit_sdk.testing.simulation.endings import confirm_endings, watch_endings
+from orbit_sdk.testing.simulation.inquiries import Doubt, LocalInquiries
+from orbit_sdk.testing.simulation.ordering import halts, in_order
+from orbit_sdk.testing.simulation.outbox import OutboxRows
+from orbit_sdk.testing.simulation.plans import ScheduleClock, StoredPlans
+from orbit_sdk.testing.simulation.queue_keys import check_key_limits, list_keys, set_key
+from orbit_sdk.testing.simulation.selections import UnknownTasks, run_matching_now, run_now
+from orbit_sdk.testing.simulation.store import QueueRow, Store, TaskRow, as_json
+from orbit_sdk.testing.simulation.submissions import Refused, check_name, invalid
+from orbit_sdk.testing.simulation.subscriptions import PollingClient, async_client
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.outcomes import Report

@@ -12,10 +12,10 @@ from datetime import timedelta
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.text_forms import parse_instant
-from orbit_sdk.simulation.attempts import offer_of
-from orbit_sdk.simulation.autocommit import imitated_autocommit
-from orbit_sdk.simulation.store import NO_RETRIES_LEFT, Store, TaskRow, error_of
 from orbit_sdk.states import TaskState
+from orbit_sdk.testing.simulation.attempts import offer_of
+from orbit_sdk.testing.simulation.autocommit import imitated_autocommit
+from orbit_sdk.testing.simulation.store import NO_RETRIES_LEFT, Store, TaskRow, error_of
 from orbit_sdk.worker.databases.django_connections import borrowed_connections
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers

@@ -23,15 +23,15 @@ from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
-from orbit_sdk.simulation import ordering, replays
-from orbit_sdk.simulation.new_tasks import new_task, resubmission_of
-from orbit_sdk.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
-from orbit_sdk.simulation.rows import QueueRow as QueueRow
-from orbit_sdk.simulation.rows import TaskRow as TaskRow
-from orbit_sdk.simulation.rows import as_json as as_json
-from orbit_sdk.simulation.rows import erase_unneeded
-from orbit_sdk.simulation.submissions import Refused, call_digest_of, digest_of, read_submission
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
+from orbit_sdk.testing.simulation import ordering, replays
+from orbit_sdk.testing.simulation.new_tasks import new_task, resubmission_of
+from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
+from orbit_sdk.testing.simulation.rows import QueueRow as QueueRow
+from orbit_sdk.testing.simulation.rows import TaskRow as TaskRow
+from orbit_sdk.testing.simulation.rows import as_json as as_json
+from orbit_sdk.testing.simulation.rows import erase_unneeded
+from orbit_sdk.testing.simulation.submissions import Refused, call_digest_of, digest_of, read_submission
 from orbit_sdk.worker.outcomes import Report
 
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}

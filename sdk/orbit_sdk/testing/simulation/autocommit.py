@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
-from orbit_sdk.internals import django as internals
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
+from orbit_sdk.worker.internals import django as internals
 
 _PREFIX = "orbit_autocommit_"
 _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
-from orbit_sdk.internals.checking import Names
+from orbit_sdk.worker.internals.checking import Names
 
 NAMES = (
     Names("asgiref.sync", ("ThreadSensitiveContext",)),

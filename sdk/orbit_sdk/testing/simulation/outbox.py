@@ -14,12 +14,12 @@ from orbit_sdk.contract.outbox.tree_cancels import CancelRequest
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.encoding.wire import Request
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.simulation.cancellations import calls_of, cancel_for_relay
-from orbit_sdk.simulation.plans import StoredPlans
-from orbit_sdk.simulation.store import Store
-from orbit_sdk.simulation.submissions import Refused
 from orbit_sdk.states import ENDS
 from orbit_sdk.tasks.controls import already_signaled, signal_key
+from orbit_sdk.testing.simulation.cancellations import calls_of, cancel_for_relay
+from orbit_sdk.testing.simulation.plans import StoredPlans
+from orbit_sdk.testing.simulation.store import Store
+from orbit_sdk.testing.simulation.submissions import Refused
 
 Json = dict[str, Any]
 _MEMBERS = {

@@ -13,7 +13,7 @@ import pytest
 
 import orbit_sdk
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.internals.checking import Names, expect, require
+from orbit_sdk.worker.internals.checking import Names, expect, require
 from orbit_sdk.worker.running.system.template import Template
 
 WEB_PROCESS = """
@@ -26,7 +26,7 @@ print("started")
 """
 WORKER_CHECKS = """
 from orbit_sdk.contrib.celery.internals import check_worker
-from orbit_sdk.internals import asgiref, checking, python
+from orbit_sdk.worker.internals import asgiref, checking, python
 check_worker()
 checking.require(asgiref.NAMES + python.FORK_NAMES + python.WORKER_NAMES)
 """

@@ -4,13 +4,13 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from orbit_sdk.simulation.new_tasks import debounce_group_of, unique_scope_of
-from orbit_sdk.simulation.rows import TaskRow
-from orbit_sdk.simulation.submissions import invalid
 from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.testing.simulation.new_tasks import debounce_group_of, unique_scope_of
+from orbit_sdk.testing.simulation.rows import TaskRow
+from orbit_sdk.testing.simulation.submissions import invalid
 
 if TYPE_CHECKING:
-    from orbit_sdk.simulation.rows import TaskRow
+    from orbit_sdk.testing.simulation.rows import TaskRow
 
 _WAITING = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 

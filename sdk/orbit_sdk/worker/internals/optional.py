@@ -3,8 +3,8 @@
 import sys
 from collections.abc import Iterator
 
-from orbit_sdk.internals import psycopg_pool, pymysql, sentry
-from orbit_sdk.internals.checking import Names
+from orbit_sdk.worker.internals import psycopg_pool, pymysql, sentry
+from orbit_sdk.worker.internals.checking import Names
 
 
 def names_in_use() -> Iterator[Names]:

@@ -8,11 +8,11 @@ from typing import Any
 
 from orbit_sdk.contract import limits
 from orbit_sdk.encoding.text_forms import format_instant
-from orbit_sdk.simulation.dispatch import running_by_key
-from orbit_sdk.simulation.fairness import KeySettings
-from orbit_sdk.simulation.store import QueueRow, Store
-from orbit_sdk.simulation.submissions import check_name, integers, invalid
 from orbit_sdk.states import TaskState
+from orbit_sdk.testing.simulation.dispatch import running_by_key
+from orbit_sdk.testing.simulation.fairness import KeySettings
+from orbit_sdk.testing.simulation.store import QueueRow, Store
+from orbit_sdk.testing.simulation.submissions import check_name, integers, invalid
 
 _RUNNING_RANGE = (0, limits.QUOTA_MAX)
 _RATE_RANGES = {"starts": (1, limits.START_RATE_STARTS_MAX), "per_ms": (1, limits.START_RATE_PER_MS_MAX)}

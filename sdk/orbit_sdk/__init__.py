@@ -1,12 +1,23 @@
 """The Python SDK for Orbit: an HTTP client, a worker, and decorators for defining tasks.
 
     contract   messages, rules and limits, which the server shares
-    client     the HTTP clients, with the requests and responses in `models`, and their JSON in `encoding`
+    client     the HTTP clients
     cli        the command `orbit`
     tasks      what Django tasks and the tasks of an `app` have in common
     worker     runs tasks
-    testing    test helpers, on the in-memory server in `simulation`
+    testing    test helpers, and the in-memory server that they use
     contrib    the integrations with Django, Celery and Sentry
+
+The other modules cannot move into these parts, because programs import them or stored data names them. A pickle in a
+cache or in a Celery result backend names the module of each class, and so does a recorded error.
+
+    app          `App` and its tasks, for programs without Django; a documented path
+    errors       the exceptions of the clients; a documented path
+    models       the requests and responses, which a task can return
+    states       the enums in those responses
+    credentials  `Credentials`, and the error for an unknown queue
+    encoding     JSON and text, which `models` and `credentials` are built on; pickled credentials name its `Secret`
+    picklable    the function that unpickles the SDK's exceptions
 
 Throughout the SDK, a *node* is a server, a *plan* is a schedule, a *handler* is a task's function, and a larger
 priority value is more urgent. A *namespace* has a tenant's queues. Its *policy* is STRICT, under which a higher

@@ -13,6 +13,7 @@ from orbit_sdk.states import Policy
 from orbit_sdk.testing.simulation.orbit import SimulatedOrbit
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.project_parts import project_part
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.worker import Worker
 
@@ -45,9 +46,8 @@ class InMemoryOrbit(SimulatedOrbit):
         if handlers is None:
             if not is_in_a_django_project():
                 raise ConfigError("outside a Django project, pass your App or Worker: run_pending(app)")
-            from orbit_sdk.contrib.django.testing import run_project  # not at the top: it needs Django
-
-            return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
+            ran: int = _django_project().run_project(self, self.run_pending, self._schedule_clock, limit=limit)
+            return ran
         return super().run_pending(handlers, limit=limit)
 
     def enqueued(self, task: Any) -> list[EnqueuedCall]:
@@ -59,12 +59,11 @@ class InMemoryOrbit(SimulatedOrbit):
             raise TypeError(f"task must be a Django task, not {type(task).__name__}")
         if is_in_event_loop():
             raise ConfigError("enqueued() reads the outbox: in an async test, call it through sync_to_async")
-        from orbit_sdk.contrib.django.testing import arguments_of  # not at the top: it needs Django
 
         self._send_outbox()
         with self.store.lock:
             return [
-                EnqueuedCall(*arguments_of(task, row.document["payload"]))
+                EnqueuedCall(*_django_project().arguments_of(task, row.document["payload"]))
                 for row in self.store.tasks.values()
                 if row.document["handler"] == task.module_path and not (row.replayed_from or row.superseded_by)
             ]
@@ -86,9 +85,7 @@ class InMemoryOrbit(SimulatedOrbit):
         may_query = not is_in_event_loop()  # Django refuses a query in an event loop.
         has_entries = self in in_memory.with_outbox_entries  # A test that has written none may have no database.
         if has_entries and may_query:
-            from orbit_sdk.contrib.django.testing import relay_outbox  # not at the top: it needs Django
-
-            relay_outbox(self)
+            _django_project().relay_outbox(self)
 
 
 @contextmanager
@@ -112,8 +109,14 @@ def orbit_in_memory(*, policy: Policy | str | None = None) -> Iterator[InMemoryO
 
 
 def _default_policy() -> Policy:
-    if not is_in_a_django_project():
-        return Policy.AGED
-    from orbit_sdk.contrib.django.destinations import policy_in_settings  # not at the top: it needs Django
+    policy_in_settings = project_part("testing_policy") if is_in_a_django_project() else None
+    policy: Policy | None = policy_in_settings() if policy_in_settings else None
+    return policy or Policy.AGED
 
-    return policy_in_settings() or Policy.AGED
+
+def _django_project() -> Any:
+    """Return the module `orbit_sdk.contrib.django.testing`."""
+    module = project_part("testing")
+    if module is None:
+        raise ConfigError('add "orbit_sdk.contrib.django" to INSTALLED_APPS to test the project\'s tasks')
+    return module

@@ -15,6 +15,8 @@ Each entry imports only those below it.
     databases/     keeps the connections of a Django project usable
     outcomes.py    turns a result or an exception into a report
     reporting/     log events, JSON output and liveness; masks sensitive arguments
+    internals/     the private names of other libraries
+    project_parts.py  reaches the Django integration without importing it
 
 These packages share some terms:
 

@@ -37,6 +37,8 @@ class OrbitConfig(AppConfig):
         PROJECT_PARTS["policy"] = f"{self.name}.destinations:main_policy"
         PROJECT_PARTS["tenants"] = f"{self.name}.defining.tenant_activation:AppTenants"
         PROJECT_PARTS["records"] = f"{self.name}.atomic.records:ProjectRecords"
+        PROJECT_PARTS["testing"] = f"{self.name}.testing"
+        PROJECT_PARTS["testing_policy"] = f"{self.name}.destinations:policy_in_settings"
 
     def ready(self) -> None:
         from orbit_sdk.contrib.django.checks import link_checks as site_checks  # noqa: F401

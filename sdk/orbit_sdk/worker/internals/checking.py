@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from orbit_sdk.contract.version import VERSION
 from orbit_sdk.errors import ConfigError
 
-_log = logging.getLogger("orbit_sdk.worker.internals")
+_log = logging.getLogger("orbit_sdk.internals")
 ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
 
 

@@ -24,7 +24,7 @@ from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.alerts.sending import Alerts, next_alert_sql
 from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.core.sweeps.rechecks import RECHECK_BATCH, recheck_resource_keys, recheck_sequences
-from tasks_app.domain.core.sweeps.sweeper import Sweeper
+from tasks_app.domain.core.sweeps.sweeps import Sweeper
 from tasks_app.domain.fairness import deferred
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.plans import firing

@@ -33,8 +33,8 @@ from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.outbox_selection import covers_outboxes, has_filters, standing_cancel_of
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.cancels import standing_cancels
-from tasks_app.domain.cancels.cancel_effects import caused_by_cancel
 from tasks_app.domain.cancels.cancellation import CANCELABLE
+from tasks_app.domain.cancels.standing_cancels import caused_by_cancel
 from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.controls.run_now import IS_DELAYED
 from tasks_app.domain.operators import bulk

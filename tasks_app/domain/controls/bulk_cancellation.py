@@ -14,8 +14,8 @@ from tasks_app import ids
 from tasks_app.databases.index_hints import PRIMARY, using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.cancels import standing_cancels
-from tasks_app.domain.cancels.cancel_effects import caused_by_cancel
 from tasks_app.domain.cancels.cancellation import CANCELABLE
+from tasks_app.domain.cancels.standing_cancels import caused_by_cancel
 from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.merging.merged_calls import Calls

@@ -24,8 +24,8 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.controls.bulk_actions import Replay
 from tasks_app.domain.controls.replays import digest_of
-from tasks_app.domain.core.records import idempotency_locks
 from tasks_app.domain.core.records.tags import with_tag
+from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.submission import NOT_ATTEMPTED, ItemResult, Receipt
 from tasks_app.domain.queries.replay_order import children_first, in_batches
 from tasks_app.domain.tenants import queues
@@ -99,7 +99,7 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
 
     def run(tx: Tx) -> list[str]:
         caller = authorize(tx, principal, Action.TASKS_REPLAY)
-        idempotency_locks.acquire(tx, namespace_id, Operation.TASKS_REPLAY, key)
+        duplicates.lock_key(tx, namespace_id, Operation.TASKS_REPLAY, key)
         record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
         if record is not None and bytes(record.digest) == digest:
             caller.require_queue(criteria.queue_id)

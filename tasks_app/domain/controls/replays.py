@@ -25,10 +25,10 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.cancels.cancellation import add_cancel
+from tasks_app.domain.core.attempts import history
 from tasks_app.domain.core.ledger import restored, watches
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records import uncounted_attempts
-from tasks_app.domain.core.records.origins import origin_of
+from tasks_app.domain.core.records.references import origin_of
 from tasks_app.domain.core.records.rows import TaskRow, lock, require_revision, require_visible, wrong_state
 from tasks_app.domain.core.submission.duplicates import find_receipt
 from tasks_app.domain.core.submission.registry import handler_refs
@@ -265,7 +265,7 @@ def _added_attempts(task: Task) -> int:
     if mode_of(task.retry_mode, task.retry_on_request) == RetryMode.NEVER:
         return 0
     with reading() as tx:
-        return uncounted_attempts.count(tx, task.task_id)
+        return history.count_uncounted(tx, task.task_id)
 
 
 def _replay_request(

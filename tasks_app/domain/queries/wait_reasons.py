@@ -16,8 +16,8 @@ from django.db.models import Count, Q, Subquery
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.limits import key_gates, queue_limits
-from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import ClosedReason, KeyGate
+from tasks_app.domain.limits.queue_limits import Gate
 from tasks_app.domain.sequences import sequences
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.handlers import pause_of

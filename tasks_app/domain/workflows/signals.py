@@ -8,8 +8,8 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records import idempotency_locks
 from tasks_app.domain.core.records.rows import TaskRow, lock_own, wrong_state
+from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.queries.replay_order import chains
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.domain.workflows import steps, waits
@@ -36,7 +36,7 @@ def signal(
         nonlocal has_recorded
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
         # This waits for an uncommitted request with the same key. On some databases, the locking read below would not.
-        idempotency_locks.acquire(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
+        duplicates.lock_key(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
         earlier = records.select_for_update().first()
         is_key_free = earlier is not None and _was_discarded(earlier, task_id, name)
         if not is_key_free and _is_repeat(caller, earlier, digest):

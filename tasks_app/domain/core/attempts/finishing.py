@@ -23,9 +23,10 @@ from django.conf import settings
 from tasks_app.contract.limits import jitter_of
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.attempts import history
 from tasks_app.domain.core.attempts.renewing import lease_end
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records import inquiry_rows, late_attempts, uncounted_attempts
+from tasks_app.domain.core.records import inquiry_rows, late_attempts
 from tasks_app.domain.core.records.inquiry_rows import Declarations
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.workflows import steps, waits
@@ -159,9 +160,9 @@ def _decide_ending(
         if running.attempt_timeout_at is not None and stopped_at < running.attempt_timeout_at:
             running = replace(running, attempt_timeout_at=None)  # Its code has not exceeded the timeout.
     if report in _REPORTS_THAT_MAY_RETRY and _may_have_waited(row):
-        running = replace(running, uncounted=uncounted_attempts.count(tx, row.task_id))
+        running = replace(running, uncounted=history.count_uncounted(tx, row.task_id))
     if running.ends_with_drain:
-        running = replace(running, has_made_progress=uncounted_attempts.has_made_progress(tx, row))
+        running = replace(running, has_made_progress=history.has_made_progress(tx, row))
 
     ending = decide(running)
     if not _is_effect_in_doubt(row, report, ending):

@@ -18,9 +18,8 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.limits import key_gates, queue_limits
-from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import KeyGate
-from tasks_app.domain.limits.queue_limits import QueueLimits
+from tasks_app.domain.limits.queue_limits import Gate, QueueLimits
 from tasks_app.domain.limits.quotas import spend_statement
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
 from tasks_app.domain.workflows import steps

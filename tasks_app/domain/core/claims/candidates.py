@@ -17,8 +17,7 @@ from tasks_app.domain.core.claims.ready_index import Seek
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest, cap_urgent
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.limits import queue_limits
-from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
-from tasks_app.domain.limits.queue_limits import QueueLimits
+from tasks_app.domain.limits.queue_limits import HAS_FREE_PERMIT_SQL, QueueLimits
 from tasks_app.states import Lane
 
 _READ_AHEAD_TASKS = 32

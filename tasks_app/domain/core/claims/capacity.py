@@ -17,9 +17,8 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.claims.values import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
-from tasks_app.domain.limits.queue_limits import QueueLimits
+from tasks_app.domain.limits.queue_limits import GATE_COLUMNS, Gate, QueueLimits, gates_from
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
 from tasks_app.states import Policy
 

@@ -12,9 +12,8 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.cancels import standing_cancels
-from tasks_app.domain.cancels.cancel_effects import keys_caused_by_cancel
-from tasks_app.domain.cancels.standing_cancels import StandingCancel
-from tasks_app.domain.core.records import idempotency_locks, inquiry_rows
+from tasks_app.domain.cancels.standing_cancels import StandingCancel, keys_caused_by_cancel
+from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import TaskRow, lock
 from tasks_app.domain.core.submission import duplicates, inherited_children, old_placeholders
 from tasks_app.domain.core.submission.values import (
@@ -392,7 +391,7 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     if resource_keys:
         queries["resource_refs"] = _resource_refs_query(tx, namespace_id, resource_keys)
     # These queries make the read of the records wait for uncommitted requests with the same keys.
-    locks = idempotency_locks.queries(tx, namespace_id, operation, keys)
+    locks = duplicates.lock_queries(tx, namespace_id, operation, keys)
     results = tx.queries(*locks, *queries.values())
     rows = dict(zip(queries, results[len(locks) :], strict=True))
 

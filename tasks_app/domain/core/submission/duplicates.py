@@ -2,9 +2,11 @@
 
 A record's second digest, the *call digest*, keeps the call and its options apart, so that the error for a conflict can
 say which options differ.
+
+Otherwise a repeat could find no record and be refused, although the first request then commits.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -15,7 +17,6 @@ from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.core.records import idempotency_locks
 from tasks_app.domain.core.submission.old_placeholders import placeholder_of
 from tasks_app.domain.core.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -111,7 +112,7 @@ def find_receipt(
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)
-        idempotency_locks.acquire(tx, caller.namespace_id, operation, key)
+        lock_key(tx, caller.namespace_id, operation, key)
         row = tx.row(*records_query(tx, caller.namespace_id, operation, [key]))
         return None if row is None else receipt_of(caller, Record._make(row), digest)
 
@@ -137,3 +138,12 @@ def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) 
         return False
     records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)
     return records.filter(idempotency_key__in=[submission.key for submission in submissions]).exists()
+
+
+def lock_queries(tx: Tx, namespace_id: str, operation: Operation, keys: Iterable[str]) -> list[Query]:
+    """Returns the queries that must precede the locking read of these keys' records. Some engines need none."""
+    return tx.dialect.key_locks([f"{namespace_id} {operation.value} {key}" for key in keys])
+
+
+def lock_key(tx: Tx, namespace_id: str, operation: Operation, key: str) -> None:
+    tx.script(lock_queries(tx, namespace_id, operation, [key]))

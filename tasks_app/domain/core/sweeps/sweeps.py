@@ -7,6 +7,8 @@ A batch that fails is split and tried again: first by application, then into hal
 row or application is reported and skipped for a while.
 """
 
+import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -24,8 +26,9 @@ from tasks_app.domain.core.sweeps.selection import LOOKAHEAD_US, BatchSelector, 
 from tasks_app.domain.merging import overlaps
 from tasks_app.domain.workflows import waits
 from tasks_app.runtime.failure_backoff import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
-from tasks_app.runtime.hints import HintKind
+from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.runtime.overload import UNLOADED, Load
+from tasks_app.runtime.periodic import PAUSE_SECONDS_MIN
 from tasks_app.states import NOT_STARTED, EventType, TaskState
 
 _selector = BatchSelector()
@@ -168,3 +171,30 @@ def _by_application(due: Part) -> list[Part]:
     for task in due:
         groups[task.application_id].append(task)
     return list(groups.values())
+
+
+class Sweeper:
+    """A maintenance loop calls `step` periodically, at `sweeps.next_due_at()`, and whenever `wakeup` is set."""
+
+    def __init__(self, load: Load = UNLOADED) -> None:
+        self.wakeup = threading.Event()
+        self._load = load
+        self._is_listening = False
+        self._rests_until = 0.0
+
+    def step(self) -> bool:
+        if not self._is_listening:
+            self._is_listening = True
+            subscribe(self._on_hint)
+        time.sleep(max(0.0, self._rests_until - time.monotonic()))  # A stream of hints must not sweep without a pause.
+        swept = sweep_due(self._load)
+        if swept.more:
+            return True
+        self._rests_until = time.monotonic() + PAUSE_SECONDS_MIN
+        if swept.changed:  # A sweep reads only each application's first due time, so another must read the next.
+            self.wakeup.set()
+        return False
+
+    def _on_hint(self, hint: Hint) -> None:
+        if hint.kind is HintKind.DUE_SOON:
+            self.wakeup.set()

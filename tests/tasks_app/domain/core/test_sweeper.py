@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.core.sweeps.sweeper import Sweeper
+from tasks_app.domain.core.sweeps.sweeps import Sweeper
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import hints
 from tests.support.waiting import eventually

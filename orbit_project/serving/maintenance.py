@@ -23,7 +23,6 @@ from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.alerts.sending import Alerts, next_alert_sql
 from tasks_app.domain.core.sweeps import sweeps
-from tasks_app.domain.core.sweeps.rechecks import RECHECK_BATCH, recheck_resource_keys, recheck_sequences
 from tasks_app.domain.core.sweeps.sweeps import Sweeper
 from tasks_app.domain.fairness import deferred
 from tasks_app.domain.operators import bulk
@@ -36,6 +35,7 @@ from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.upkeep.rechecks import RECHECK_BATCH, recheck_resource_keys, recheck_sequences
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.observability import telemetry

@@ -9,9 +9,9 @@ from django.db import connection
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.core.sweeps.rechecks import recheck_sequences
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.upkeep import checks
+from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.models import CountPart, Ending, Erasure, Node, Queue, Task, TaskTag
 from tasks_app.rules.endings import Report
 from tasks_app.rules.submission_request import Debounce

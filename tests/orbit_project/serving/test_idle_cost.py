@@ -3,10 +3,10 @@
 import pytest
 
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.core.sweeps.rechecks import recheck_resource_keys
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.queries.event_feed import has_new_events
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
+from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
 from tasks_app.models import Task
 from tests.support.domain.query_costs import statements
 from workers_app.event_tail import EventTail

@@ -13,7 +13,8 @@ from django.db import connection
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.submission import registry
-from tasks_app.domain.core.sweeps import rechecks, sweeps
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.upkeep import rechecks
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
 from tasks_app.rules.endings import Report

@@ -8,9 +8,9 @@ import pytest
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
 from orbit_sdk.states import Policy
 from tasks_app.domain.controls.replays import replay
-from tasks_app.domain.core.sweeps.rechecks import recheck_resource_keys
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.domain.upkeep import policy_change
+from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.management.secret_files import refresh_policy
 from tasks_app.models import AuditEntry, Namespace

@@ -11,11 +11,12 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.core.attempts.starting import Grants
 from tasks_app.domain.core.claims import capacity as claim_capacity
-from tasks_app.domain.core.claims import index_bookmarks, key_candidates, lookahead, ready_index
+from tasks_app.domain.core.claims import index_bookmarks, lookahead, ready_index
 from tasks_app.domain.core.claims.capacity import Capacity
 from tasks_app.domain.core.claims.ready_index import Seek
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest, cap_urgent
 from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.fairness import key_candidates
 from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.queue_limits import HAS_FREE_PERMIT_SQL, QueueLimits
 from tasks_app.states import Lane

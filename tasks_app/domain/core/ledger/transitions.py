@@ -29,7 +29,7 @@ from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.core.ledger.statements import TaskUpdate, update_attempts, update_tasks
 from tasks_app.domain.core.records import inquiry_rows, tags
 from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.domain.fairness import backlogs, deferred, ended_attempts
+from tasks_app.domain.fairness import backlogs, deferred, ledger_keys
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.holds import Holds
@@ -316,7 +316,7 @@ class Ledger:
         # The keys' rows may be changed only under their queue's lock. If the counter updates take that lock anyway, a
         # transaction that only ends attempts can send them first. That usually saves the second round trip.
         if self.keys.only_free_slots and self._counters_lock_queues_of_keys(parts):
-            return ended_attempts.apply(self.tx, self.keys, after=[*writes, *counters])
+            return ledger_keys.apply(self.tx, self.keys, after=[*writes, *counters])
         row_counts, key_writes = backlogs.recompute(self.tx, self.keys, task_writes=writes, also_lock=self._queues)
         return row_counts + self.tx.script([*key_writes, *counters])
 

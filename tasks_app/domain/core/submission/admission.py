@@ -15,7 +15,7 @@ from tasks_app.domain.cancels import standing_cancels
 from tasks_app.domain.cancels.standing_cancels import StandingCancel, keys_caused_by_cancel
 from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import TaskRow, lock
-from tasks_app.domain.core.submission import duplicates, inherited_children, old_placeholders
+from tasks_app.domain.core.submission import duplicates, old_placeholders
 from tasks_app.domain.core.submission.values import (
     Accepted,
     Candidate,
@@ -33,6 +33,7 @@ from tasks_app.domain.sequences import sequence_places
 from tasks_app.domain.sequences.sequence_places import SequenceRoom
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
 from tasks_app.domain.tenants.queues import queue_deleted
+from tasks_app.domain.workflows import new_children
 from tasks_app.domain.workflows.children import is_flow
 from tasks_app.domain.workflows.trees import cancel_of_late_child
 from tasks_app.errors import OrbitError
@@ -189,7 +190,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), debounce_group))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
-    inherited = inherited_children.match(tx, snapshot.principal, parent, submission)
+    inherited = new_children.match(tx, snapshot.principal, parent, submission)
     if inherited.receipt is not None:
         return Accepted(inherited.receipt, task=None)
     sequence_places.require_other_key_than_ancestors(request, parent)

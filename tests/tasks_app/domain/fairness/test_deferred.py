@@ -7,9 +7,9 @@ import pytest
 
 from orbit_project.serving.maintenance import ranking
 from tasks_app import ids
-from tasks_app.domain.core.claims import key_index, reservation
+from tasks_app.domain.core.claims import reservation
 from tasks_app.domain.core.dispatch import run_cycle
-from tasks_app.domain.fairness import deferred
+from tasks_app.domain.fairness import deferred, key_index
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep import fairness_keys

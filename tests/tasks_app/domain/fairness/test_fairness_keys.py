@@ -12,9 +12,8 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.dispatch import run_cycle
-from tasks_app.domain.core.sweeps import rechecks
 from tasks_app.domain.tenants.applications import set_namespace_limits
-from tasks_app.domain.upkeep import fairness_keys
+from tasks_app.domain.upkeep import fairness_keys, rechecks
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.rules.attempt_items import Answer

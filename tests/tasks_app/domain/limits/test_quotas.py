@@ -11,9 +11,9 @@ from tasks_app import limits
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims.claims import Offer
-from tasks_app.domain.core.sweeps.rechecks import recheck_resource_keys
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget, counter_statements, spend_statement
 from tasks_app.domain.upkeep import checks
+from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
 from tasks_app.errors import ApplicationFull, QueueFull
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

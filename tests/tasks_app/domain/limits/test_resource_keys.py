@@ -14,10 +14,10 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims import claims, reservation
 from tasks_app.domain.core.claims.claims import Offer
-from tasks_app.domain.core.sweeps import rechecks
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.resource_keys import NoPermit
 from tasks_app.domain.tenants.applications import set_namespace_limits
+from tasks_app.domain.upkeep import rechecks
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.models import Task
 from tasks_app.rules.endings import Report

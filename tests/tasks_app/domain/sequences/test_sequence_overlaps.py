@@ -7,8 +7,8 @@ from tasks_app.contract.limits import EndingKind
 from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.records.late_attempts import reporting_workers
-from tasks_app.domain.core.sweeps.rechecks import recheck_sequences
 from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.models import Attempt, Task, TaskSequence
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

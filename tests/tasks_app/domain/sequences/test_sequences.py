@@ -9,10 +9,10 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import run_now
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.core.submission import submission
-from tasks_app.domain.core.sweeps.rechecks import recheck_sequences
 from tasks_app.domain.deletion import delete_queue
 from tasks_app.domain.plans import firing
 from tasks_app.domain.upkeep import checks
+from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.domain.workflows.trees import Cancel, cancel_tasks
 from tasks_app.errors import FailedPrecondition, InvalidArgument, QueueFull
 from tasks_app.models import SequencePlace, Task, TaskSequence

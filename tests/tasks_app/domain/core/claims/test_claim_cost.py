@@ -10,7 +10,8 @@ from django.db import connection
 
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.submission import registry
-from tasks_app.domain.core.sweeps import rechecks, sweeps
+from tasks_app.domain.core.sweeps import sweeps
+from tasks_app.domain.upkeep import rechecks
 from tasks_app.states import Lane, TaskState
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, plan_of, statements, work_of
 from tests.support.domain.table_statistics import misleading_statistics  # noqa: F401

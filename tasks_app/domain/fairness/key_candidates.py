@@ -12,12 +12,12 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.claims.capacity import Capacity, is_scarce
-from tasks_app.domain.core.claims.key_index import Backlog, FirstKeys, read_first_keys
 from tasks_app.domain.core.claims.ready_index import Read, Seek
 from tasks_app.domain.core.claims.values import Candidate
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group
+from tasks_app.domain.fairness.key_index import Backlog, FirstKeys, read_first_keys
 from tasks_app.domain.limits import key_gates
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Contender, Key

@@ -4,7 +4,8 @@ Orbit cannot search a project's outbox, so it stores the filter as a *standing c
 was enqueued. A matching task is accepted and canceled in one transaction, so that it has a result and its idempotency
 key is taken.
 
-Such a task inherits the tags of the canceled one, and often shares its queue, so it matches the same filter.
+A cancel spares the follow-up tasks that it has caused. Such a task inherits the tags of the canceled one, and often
+shares its queue, so it matches the same filter.
 """
 
 import json

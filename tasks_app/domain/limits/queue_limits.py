@@ -3,8 +3,8 @@
 The pause of a handler changes no task. The claim index, resource keys and fairness keys all group waiting tasks by
 handler, so a claim only leaves out the paused groups, and their tasks delay no others.
 
-Gates are read without locks, so the guarded updates of the counters make the final decision. A count with a limit is
-never split into count parts, so the column `running` has all of it.
+What is read may be out of date, so the guarded updates of the counters make the final decision. A count with a limit
+is never split into count parts, so the column `running` has all of it.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,9 +1,7 @@
 """Reads recorded attempts, with the errors and late reports that workers sent for them.
 
-Each of them adds one to its task's `max_attempts`.
-
-They are the attempts that end in a wait, and those that record a step before their worker's orderly stop ends them.
-The limit on steps bounds the number of the latter.
+An *uncounted* attempt uses up no retry, and adds one to its task's `max_attempts`. It is one that ends in a wait, or
+that records a step before its worker's orderly stop ends it. The limit on steps bounds the number of the latter.
 """
 
 from collections.abc import Sequence

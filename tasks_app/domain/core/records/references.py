@@ -1,27 +1,26 @@
-"""Finds a task by its reference, and the idempotency keys with which tasks were submitted.
+"""Derives a task's reference and origin from its idempotency key, and finds tasks by reference and keys by task.
 
 Replays and the tasks of plans have no reference. A submit can *join* the unfinished task that has its unique key. Its
 reference then leads to that task.
 
-An origin is `<digest>:<seconds>`. The digest comes from the idempotency key, so a task that is submitted again after a
-restore has the same one. Once Orbit has forgotten a key, a client can use it for other work. The seconds are the time
-of acceptance, which tells those uses apart. A replay inherits the whole origin.
+An origin lets a worker recognize work that it has committed, whatever the task's ID. It is `<digest>:<seconds>`. The
+digest comes from the idempotency key, so a task that is submitted again after a restore has the same one. Once Orbit
+has forgotten a key, a client can use it for other work. The seconds are the time of acceptance, which tells those uses
+apart. A replay inherits the whole origin.
 """
 
 import hashlib
 import json
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from django.db.models import Q
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import reading
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import IdempotencyRecord, JoinedCall, Operation
-
-if TYPE_CHECKING:
-    from tasks_app.domain.core.records.rows import TaskRow
 
 # No index maps a task to its idempotency record. But both IDs start with a timestamp in milliseconds and are
 # created together, so a short range of primary keys contains the record. Usually, the timestamps are almost equal.

@@ -3,7 +3,8 @@
 A record's second digest, the *call digest*, keeps the call and its options apart, so that the error for a conflict can
 say which options differ.
 
-Otherwise a repeat could find no record and be refused, although the first request then commits.
+A request waits for an uncommitted one with the same key. Otherwise a repeat could find no record and be refused,
+although the first request then commits.
 """
 
 from collections.abc import Iterable, Sequence
@@ -120,7 +121,7 @@ def find_receipt(
 
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """Take the keys' `idempotency_locks` first, so that the read waits for another request's uncommitted record."""
+    """Send `lock_queries` first, so that the read waits for another request's uncommitted record."""
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (

@@ -28,7 +28,7 @@ from tasks_app.contract.declarations import (
     size,
 )
 from tasks_app.contract.decoding import text_of
-from tasks_app.contract.outbox import too_old
+from tasks_app.contract.outbox import rows
 from tasks_app.contract.outbox.commands import CANCELS_MAX
 from tasks_app.contract.outbox.rows import CANCEL_REFUSED, Answer, Position, Status
 from tasks_app.contract.outbox.sequences import sequence_key_in
@@ -300,7 +300,7 @@ def _read_row(node: JsonNode) -> _Call | _Command:
     if kind is None or kind.kind != "string":
         raise InvalidArgument.field(node.path, "must be an object with a kind")
     if kind.text not in _KINDS:
-        raise InvalidArgument.field(kind.path, f"its value {too_old.UNKNOWN_FIELD}")
+        raise InvalidArgument.field(kind.path, f"its value {rows.UNKNOWN_FIELD}")
     return read_message(node, _KINDS[kind.text])
 
 

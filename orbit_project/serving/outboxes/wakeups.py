@@ -8,7 +8,7 @@ import threading
 import time
 
 from orbit_project.config.database_urls import DatabaseUrl
-from tasks_app.contract.outbox.wakeups import GATHER_SECONDS, Listener, socket_address
+from tasks_app.contract.outbox.wakeups import BATCHING_SECONDS, Listener, socket_address
 
 
 def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:
@@ -42,7 +42,7 @@ class WakeUp(threading.Event):
             return super().wait(timeout)
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         if not self.follows_single:
-            super().wait(self._woken_at + GATHER_SECONDS - time.monotonic())
+            super().wait(self._woken_at + BATCHING_SECONDS - time.monotonic())
         if self._listener.wait(deadline - time.monotonic(), self):
             self._listener.clear()  # Discards further datagrams, because one round serves them all.
             self._woken_at = time.monotonic()

@@ -8,7 +8,7 @@ from django.utils import timezone
 
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox import cancels
+from orbit_sdk.contrib.django.outbox import controls
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
@@ -118,7 +118,7 @@ def test_entries_are_found_without_a_scan_of_the_outbox():
         cursor.execute(scanned)
         before = cursor.fetchone()
 
-        assert len(cancels.find_entries([outbox.reference_of(f"k{n}") for n in range(990, 1010)])) == 10
+        assert len(controls.find_entries([outbox.reference_of(f"k{n}") for n in range(990, 1010)])) == 10
 
         cursor.execute(scanned)
         assert cursor.fetchone() == before

@@ -15,7 +15,7 @@ from orbit_project.serving.outboxes import forms as outbox_forms
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes import wakeups as outbox_wakeups
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django.defining import priorities
+from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import wakeups
@@ -102,7 +102,7 @@ def test_a_repeated_call_is_accepted_with_other_options_after_its_task_was_delet
 
 def test_both_try_the_same_levels_for_every_django_priority() -> None:
     for priority in range(-100, 101):
-        assert set(outbox_forms.possible_levels(priority)) == set(priorities.possible_levels(priority)), priority
+        assert set(outbox_forms.possible_levels(priority)) == set(submissions.possible_levels(priority)), priority
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from django.db import transaction
 
 from orbit_sdk import NotFound, SubmitTask, WaitTimeout
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox import calls
+from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
@@ -27,7 +27,9 @@ def with_future_field(request: str) -> str:
 
 
 def set_schedule(task: SubmitTask) -> None:
-    calls.store_schedule_change("daily", ScheduleChange("h:daily", [], {"cron": "0 3 * * *", "timezone": "UTC"}, task))
+    batches.store_schedule_change(
+        "daily", ScheduleChange("h:daily", [], {"cron": "0 3 * * *", "timezone": "UTC"}, task)
+    )
 
 
 def test_an_unknown_field_holds_up_only_its_entry_and_sequence(send: SendBatch) -> None:

@@ -3,8 +3,7 @@
 import pytest
 
 from orbit_sdk import OrbitClient, StartRate
-from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
-from orbit_sdk.contrib.django.worker.queue_limits import apply_limits, report_unlisted_limits
+from orbit_sdk.contrib.django.defining.queue_limits import apply_limits, declared_limits, report_unlisted_limits
 from tests.sdk.fake_api import running_api
 
 pytestmark = pytest.mark.processes

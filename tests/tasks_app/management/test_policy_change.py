@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.defining.submissions import orbit_priority
 from orbit_sdk.states import Policy
 from tasks_app.domain.controls.replays import replay
 from tasks_app.domain.tenants.credentials import authenticate

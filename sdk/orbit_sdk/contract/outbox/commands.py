@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from . import old_rows, statements, too_old, tree_cancels
+from . import old_rows, rows, statements, tree_cancels
 from .orbit import Orbit
 from .rows import BODY_BYTES_MAX, CANCEL_REFUSED, ROW_BYTES, Answer, Row, Status
 from .statements import COMMAND_TABLE, id_list, with_storable_text
@@ -185,7 +185,7 @@ class Commands:
             return self._schedule_row(command)
         unknown = tree_cancels.unknown_part(command.payload) if command.action == "CANCEL" else command.action
         if unknown is not None:
-            return Answer.of_error("INVALID_ARGUMENT", f"{unknown}: {too_old.UNKNOWN_FIELD}")
+            return Answer.of_error("INVALID_ARGUMENT", f"{unknown}: {rows.UNKNOWN_FIELD}")
         request = tree_cancels.request_of(command.reference, command.payload)
         return Row({**members, **{name: value for name, value in request._asdict().items() if value}})
 
@@ -258,7 +258,7 @@ class Commands:
 
     def _postpone(self, command: Command, answer: Answer) -> None:
         """Postpone all pending commands with this one's reference, so that they keep their order."""
-        if answer.code == too_old.CODE or command.action == "SCHEDULE":
+        if answer.code == rows.TOO_OLD or command.action == "SCHEDULE":
             self._orbit.log.warning("The %s has to wait: %s", command, answer.message)
         changes: dict[str, object] = {"attempts": command.attempts + 1}
         seconds = self._orbit.backoff_seconds(answer, command.attempts + 1)

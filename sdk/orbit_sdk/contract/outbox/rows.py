@@ -9,6 +9,8 @@ Each row has a `kind`, and these members:
     SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
 
 `task_id` can be a reference. A call with `cancel` is a tombstone.
+
+A project can be deployed before its server is upgraded. Such a row stays pending, and is never sent in a weaker form.
 """
 
 import json
@@ -17,8 +19,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple, Self
-
-from . import too_old
 
 PATH = "/v1/outbox:deliver"
 BODY_BYTES_MAX = 512 * 1024
@@ -32,6 +32,11 @@ _FINAL_CODES = {
 }
 _MEMBER_NAME = re.compile(r'\s*[{,]\s*(?P<name>"\w+")\s*:\s*')
 _DECODER = json.JSONDecoder(parse_int=float)  # As an int, a very long number would exceed Python's limit of digits.
+
+TOO_OLD = "TOO_OLD"
+UNKNOWN_FIELD = "is not a known field"
+# Released servers produce these texts, so they cannot change.
+_TOO_OLD_REFUSALS = {"INVALID_ARGUMENT": UNKNOWN_FIELD, "NOT_FOUND": "no such path"}
 
 
 class Status(StrEnum):
@@ -54,8 +59,8 @@ class Answer(NamedTuple):
 
     @classmethod
     def of_error(cls, code: str, message: str, retry_after_ms: int | None = None) -> Self:
-        if too_old.is_too_old(code, message):
-            return cls(Status.LATER, code=too_old.CODE, message=too_old.explanation(message))
+        if is_too_old(code, message):
+            return cls(Status.LATER, code=TOO_OLD, message=_upgrade_advice(message))
         if code in _FINAL_CODES:
             return cls(Status.REFUSED, code=code, message=message)
         status = Status.UNANSWERED if code == "UNAVAILABLE" else Status.LATER
@@ -138,3 +143,11 @@ def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None
     if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:
         shortest_ms = max(0, expires_in_ms - outbox_ms) // 2
     return max(wait_ms - outbox_ms, shortest_ms)
+
+
+def is_too_old(code: str, message: str) -> bool:
+    return code in _TOO_OLD_REFUSALS and _TOO_OLD_REFUSALS[code] in message
+
+
+def _upgrade_advice(message: str) -> str:
+    return f"upgrade the server, and then the relay: {message}"

@@ -21,7 +21,7 @@ from .table import Entry, OutboxTable, Timestamp
 
 _INDEX = "orbit_outbox_by_sequence"
 
-HOLD_SECONDS = 1.0  # for which a waiting entry is postponed
+POSTPONE_SECONDS = 1.0  # for which a waiting entry is postponed
 _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a call wait without need.
 
 
@@ -110,7 +110,7 @@ class Sequences:
                 yield place.id
             elif oldest[digest] and not (first := oldest[digest][0]).is_due:
                 # It is not known how long a callback takes, so look again soon.
-                soon = self._table.timestamp(seconds=HOLD_SECONDS)
+                soon = self._table.timestamp(seconds=POSTPONE_SECONDS)
                 postponed[entry.id] = soon if first.awaits_callback else first.next_attempt_at
         self._table.postpone(postponed)
 
@@ -197,7 +197,7 @@ class CancelWaits:
         cancel_postponed_by_id = dict(self._table.execute(statement, self._table.timestamp(), self._table.destination))
         self._waiting |= {entry_id for entry_id, is_postponed in cancel_postponed_by_id.items() if not is_postponed}
         held = cancel_postponed_by_id.keys() - (self._waiting - self._waited)
-        self._table.postpone(dict.fromkeys(held, self._table.timestamp(seconds=HOLD_SECONDS)))
+        self._table.postpone(dict.fromkeys(held, self._table.timestamp(seconds=POSTPONE_SECONDS)))
         return [entry for entry in batch if entry.id not in cancel_postponed_by_id]
 
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 IS_SUPPORTED = sys.platform == "linux"
 # A relay without a backlog lets this much time pass between two rounds, so that a stream of entries forms batches.
-GATHER_SECONDS = 0.02
+BATCHING_SECONDS = 0.02
 STOP_CHECK_SECONDS = 0.1
 DATAGRAMS_PER_WAKE_UP = 1024  # more than a socket queues by default
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")

@@ -8,7 +8,7 @@ from django.core.checks import Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
+    from orbit_sdk.contrib.django.worker.task_worker import TaskLibrary
 
 
 class OrbitCeleryConfig(AppConfig):

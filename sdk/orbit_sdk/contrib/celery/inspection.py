@@ -25,7 +25,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
 from orbit_sdk.contrib.celery.tenants import visible
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.outbox import controls, entries
 from orbit_sdk.contrib.django.sharing.heartbeat_files import HeartbeatFile
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import reference_of
@@ -101,7 +101,7 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 
 
 def _submissions_of(part: Iterable[Delivery]) -> dict[str, dict[str, Any]]:
-    found = cancels.find_entries([delivery.reference for delivery in part])
+    found = controls.find_entries([delivery.reference for delivery in part])
     rows = OutboxEntry.objects.using(entries.database()).filter(pk__in=[entry.pk for entry in found.values()])
     return {reference_of(key): decode(request) for key, request in rows.values_list("key", "request")}
 

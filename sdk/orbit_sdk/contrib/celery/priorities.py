@@ -12,7 +12,7 @@ from celery import Celery
 
 from orbit_sdk.contract.limits import AGED_PRIORITY_MAX
 from orbit_sdk.contrib.celery.project import all_tasks, configured_queues, orbit_backend, static_routes
-from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.defining.submissions import orbit_priority
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 

@@ -27,7 +27,7 @@ from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, St
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
-from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.outbox import controls, entries
 from orbit_sdk.encoding.names import reference_of
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -157,7 +157,7 @@ def purge(queue: str) -> int:
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
     """The delivery of a joined call stays WAITING while the shared task runs, and a purge must not cancel that task."""
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
-    entry_by_reference = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
+    entry_by_reference = controls.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in entry_by_reference.items()}
     with_these_tasks = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
     started_task_ids = set(with_these_tasks.exclude(state=State.WAITING).values_list("task_id", flat=True))
@@ -168,7 +168,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
     payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=True)
     for start in range(0, len(unfinished), CANCELS_MAX):  # Any number of calls can share an ID.
         batch = unfinished[start : start + CANCELS_MAX]
-        found = cancels.find_entries([delivery.reference for delivery in batch])
+        found = controls.find_entries([delivery.reference for delivery in batch])
         part = [_target_of(delivery, found.get(delivery.reference)) for delivery in batch]
         entry_by_target = {target: found[target] for target in part if target in found}
         # An unsent entry may never become a task, and then causes no ending that the synchronizer would notice. So its
@@ -178,10 +178,10 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         statements.change_many(unsent, partial(statements.update_many, is_urgent=True, check_at=check_at))
         # This also keeps the unsent entries from being sent.
         entry_or_none = {target: entry_by_target.get(target) for target in part}
-        cancels.store(entry_or_none, payload, destination_of(orbit_backend().alias))
+        controls.store_cancels(entry_or_none, payload, destination_of(orbit_backend().alias))
 
 
-def _target_of(delivery: Delivery, entry: cancels.Entry | None) -> str:
+def _target_of(delivery: Delivery, entry: controls.EntryState | None) -> str:
     """Use the call's reference, to spare other calls that share the task, unless it leads to another task."""
     leads_to_task = entry is not None and entry.task_id == delivery.task_id
     return delivery.reference if leads_to_task or not delivery.task_id else delivery.task_id

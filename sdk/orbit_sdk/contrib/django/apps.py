@@ -41,11 +41,11 @@ class OrbitConfig(AppConfig):
         PROJECT_PARTS["testing_policy"] = f"{self.name}.destinations:policy_in_settings"
 
     def ready(self) -> None:
-        from orbit_sdk.contrib.django.checks import link_checks as site_checks  # noqa: F401
         from orbit_sdk.contrib.django.checks import (
             node_checks,  # noqa: F401
             project,  # noqa: F401 (registers them)
         )
+        from orbit_sdk.contrib.django.checks import project as site_checks  # noqa: F401
         from orbit_sdk.contrib.django.migrations._waits import report_waits
         from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 

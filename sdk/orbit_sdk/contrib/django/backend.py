@@ -39,7 +39,7 @@ from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
 from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
-from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.defining.submissions import orbit_priority
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
     OrbitTaskCanceled,
@@ -231,9 +231,9 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             overridden = submissions.definition_of(task, options).overridden
             change = schedule_change(task.module_path, options, name, plan, overridden)
         if self.uses_outbox:
-            from orbit_sdk.contrib.django.outbox import calls
+            from orbit_sdk.contrib.django.outbox import batches
 
-            calls.store_schedule_change(name, change, backend=self.alias)
+            batches.store_schedule_change(name, change, backend=self.alias)
         else:
             change.send(self.client)
 

@@ -89,7 +89,7 @@ class _Calls:
     def send_one(self) -> None:
         backend, (call,) = self._backend, self._outgoing
         if self._uses_outbox:
-            from orbit_sdk.contrib.django.outbox.calls import write_call
+            from orbit_sdk.contrib.django.outbox.batches import write_call
 
             self._note_written(write_call(call, self._definition(), backend.alias))
         else:
@@ -99,7 +99,7 @@ class _Calls:
     def send_all(self) -> None:
         backend, calls = self._backend, self._outgoing
         if self._uses_outbox:
-            from orbit_sdk.contrib.django.outbox.calls import write_calls
+            from orbit_sdk.contrib.django.outbox.batches import write_calls
 
             self._note_written(write_calls(calls, self._definition(), backend.alias))
         else:

@@ -10,10 +10,10 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.defining.payloads import read_payload, types_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.worker.admin_mail import UnknownTasks
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
-from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.encoding.jsoncodec import decode, encode
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.testing.simulation.plans import ScheduleClock

@@ -8,8 +8,7 @@ from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from orbit_sdk.contract.outbox.rows import Answer, Position, Status
-from orbit_sdk.contract.outbox.too_old import UNKNOWN_FIELD
+from orbit_sdk.contract.outbox.rows import UNKNOWN_FIELD, Answer, Position, Status
 from orbit_sdk.contract.outbox.tree_cancels import CancelRequest
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.encoding.wire import Request

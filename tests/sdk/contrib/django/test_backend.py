@@ -27,8 +27,8 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.server.connection import needs_development_node
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
+from orbit_sdk.contrib.django.worker.admin_mail import UnknownTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
-from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.in_turn import in_turn
 from tests.support.sdk.backend import fresh_tasks, sent, settings_of

@@ -17,7 +17,7 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay import relay
 from orbit_sdk.contrib.django.outbox.relay.listening import Pacer
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.worker.polling import in_turn
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import OrbitError
@@ -32,7 +32,7 @@ TERM = timedelta(hours=1)
 
 
 def joined(**options):
-    lease = Lease(lambda: "relay:", term_seconds=TERM.total_seconds(), **options)
+    lease = SharedJobLease(lambda: "relay:", term_seconds=TERM.total_seconds(), **options)
     lease.refresh()
     return lease
 

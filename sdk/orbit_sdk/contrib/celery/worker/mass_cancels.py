@@ -20,7 +20,7 @@ from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.contrib.celery.worker.settling import Settlement
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
+from orbit_sdk.contrib.django.worker.failures import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.tasks.endings import inheriting

@@ -40,8 +40,7 @@ from orbit_sdk.contrib.celery.worker.stops import Stops
 from orbit_sdk.contrib.django.management.commands import orbit
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
-from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
-from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
+from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, TaskLibrary
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.worker.internals.django import mark_as_from_command_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children

@@ -31,7 +31,7 @@ from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
+from orbit_sdk.contrib.django.worker.failures import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
 from orbit_sdk.models.tasks import Task

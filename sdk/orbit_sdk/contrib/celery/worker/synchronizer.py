@@ -33,7 +33,7 @@ from orbit_sdk.contrib.celery.worker import mass_cancels
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.sharing.pooling import release_connections, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.encoding.names import reference_of
@@ -70,7 +70,7 @@ class Synchronizer:
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app
         self._client = client
-        self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
+        self._lease = SharedJobLease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
         self._foreign: list[str] = []  # the names of the tasks whose endings are left to other synchronizers

@@ -19,7 +19,7 @@ from django.db.models.signals import post_save
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox import cancels
+from orbit_sdk.contrib.django.outbox import controls
 from orbit_sdk.contrib.django.outbox.batches import KEYS_PER_QUERY
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
@@ -98,13 +98,13 @@ class _CallbackRows:
     @contextmanager
     def collecting(self) -> Iterator[None]:
         post_save.connect(self._note_command, OutboxCommand)
-        cancels.stored.connect(self._note_cancels, self._connection)
+        controls.cancels_stored.connect(self._note_cancels, self._connection)
         try:
             with self._connection.execute_wrapper(self._note_entries):
                 yield
         finally:
             post_save.disconnect(self._note_command, OutboxCommand)
-            cancels.stored.disconnect(self._note_cancels, self._connection)
+            controls.cancels_stored.disconnect(self._note_cancels, self._connection)
 
     def postpone(self) -> None:
         for entries in self._entries(self._digests):

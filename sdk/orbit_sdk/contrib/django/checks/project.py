@@ -27,7 +27,8 @@ from orbit_sdk.contrib.django.defining.options import options_of, setting_errors
 from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
-from orbit_sdk.contrib.django.destinations import main_policy
+from orbit_sdk.contrib.django.destinations import main_policy, orbit_backends
+from orbit_sdk.contrib.django.server.links import advice_for_links
 from orbit_sdk.contrib.django.server.mounts import has_project_login, mounts
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
@@ -201,7 +202,7 @@ def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 def _check_follow_ups(project: ProjectTasks) -> Iterator[CheckMessage]:
     from orbit_sdk.app.follow_ups import signature_warnings
-    from orbit_sdk.contrib.django.defining.followers import follow_up_of, task_signature  # needs a tasks library
+    from orbit_sdk.contrib.django.worker.task_worker import follow_up_of, task_signature  # needs a tasks library
 
     warnings: list[tuple[str, str | None]] = []
     for (path, task), option in product(project.tasks.items(), OPTIONS):
@@ -311,3 +312,17 @@ def _backends() -> list[OrbitBackend]:
 
     backends = [task_backends[alias] for alias in settings.TASKS]
     return [backend for backend in backends if isinstance(backend, OrbitBackend)]
+
+
+@register(Tags.urls, deploy=True)
+def check_links(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    if not settings.ADMINS:
+        return
+    for alias, backend in orbit_backends().items():
+        try:
+            advice = advice_for_links(backend.options, alias)
+        except ConfigError:
+            continue  # The options are invalid, which the system check E020 reports.
+        if advice:
+            problem = "the mail to ADMINS cannot link to Orbit's admin site in this project."
+            yield Warning(f"TASKS[{alias!r}]: {problem}", hint=advice, id="orbit_sdk.W032")

@@ -3,9 +3,14 @@
 Orbit refuses a repeated idempotency key if the content differs, but one call has several *forms*. Its payload has an
 `id` only if it went through the outbox. Its level depends on the SDK's version, and on whether the process knew the
 namespace's policy.
+
+The steps are finest near 0, because projects mostly use small numbers. Under AGED, the default is level 1, which leaves
+level 0 for negative priorities. If the policy is not known, the default stays at 0: under STRICT, level 1 would always
+outrank the default of every other client.
 """
 
 import hashlib
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -15,10 +20,10 @@ from datetime import datetime
 from django.conf import settings
 from django.utils import timezone
 
+from orbit_sdk.contract.limits import AGED_PRIORITY_MAX
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, encoded, read_payload
-from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
@@ -29,6 +34,9 @@ from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
+
+_LEVEL_STARTS = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the Django priority at which each level from 1 to 9 begins
+_AGED_DEFAULT = 1
 
 
 def submission_of(
@@ -140,3 +148,20 @@ def find_same_call(client: OrbitClient, key: str, task: SubmitTask) -> Accepted 
     A relay asks this after a conflict. `deadline=0.0` turns off retries, because the relay repeats the row itself.
     """
     return find_earlier_call(client, key, task, _definition_of_entry(task), deadline=0.0)
+
+
+def orbit_priority(priority: int, policy: Policy | None) -> int:
+    level = bisect_right(_LEVEL_STARTS, abs(priority))
+    if policy is Policy.STRICT:
+        return level if priority >= 0 else -level
+    if priority > 0:
+        return max(level, _AGED_DEFAULT + 1)  # A positive priority must outrank the default.
+    return _AGED_DEFAULT if priority == 0 and policy is Policy.AGED else 0
+
+
+def possible_levels(priority: int) -> list[int]:
+    """Return every level that a stored task with this priority can have, whichever process or release enqueued it."""
+    linear = round(priority * AGED_PRIORITY_MAX / 100)  # the mapping of earlier releases
+    current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
+    # Earlier releases used `linear` under STRICT, and otherwise raised it to at least 0.
+    return list(dict.fromkeys([max(0, linear), linear, *current]))

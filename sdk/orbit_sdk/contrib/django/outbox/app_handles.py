@@ -16,9 +16,9 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.contrib.django.destinations import destination_of, main_backend
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import calls
+from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.calls import write_call, write_calls
+from orbit_sdk.contrib.django.outbox.batches import write_call, write_calls
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
@@ -78,7 +78,7 @@ class OutboxHandle(TaskHandle[Any]):
 
     @staticmethod
     def write_schedule_change(name: str, change: ScheduleChange) -> None:
-        calls.store_schedule_change(name, change)
+        batches.store_schedule_change(name, change)
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:

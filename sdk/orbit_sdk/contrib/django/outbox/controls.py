@@ -1,24 +1,28 @@
 """Cancels and signals a task through the project's database, so that the request commits with the transaction.
 
 A task without an entry counts as sent: it was submitted directly, or its entry was pruned.
+
+Even an unsent entry needs a cancel command, because a relay may be sending it at this moment.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 from django.db.models import QuerySet
+from django.dispatch import Signal
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contract.outbox import tree_cancels
-from orbit_sdk.contract.outbox.rows import Answer
+from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED, Answer
+from orbit_sdk.contract.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay.remote import describe
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
@@ -29,6 +33,9 @@ from orbit_sdk.tasks.controls import DirectControl, Refusal, already_signaled
 _log = logging.getLogger("orbit_sdk.outbox")
 # Relays leave a command alone for this long if its caller delivers it, so that Orbit does not get it twice.
 _OWN_DELIVERY_TIME = timedelta(seconds=1)
+
+# Tells `atomic/holds.py` about new commands, because plain SQL sends no `post_save`.
+cancels_stored = Signal()
 
 
 class OutboxControl:
@@ -55,7 +62,7 @@ class OutboxControl:
             needs_relay = not is_autocommit or _is_unsent(entry)
             if needs_relay:
                 # This also keeps an unsent entry from running, and wakes a relay after the commit.
-                cancels.store({self._reference: entry}, payload, self._destination)
+                store_cancels({self._reference: entry}, payload, self._destination)
                 return None
             command = self._store(
                 entry, delivers=True, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload)
@@ -99,14 +106,14 @@ class OutboxControl:
         connection = connections[self._alias]
         return not connection.in_atomic_block and connection.get_autocommit()
 
-    def _entry_to_cancel(self) -> cancels.Entry | None:
-        by_reference = cancels.find_entries([self._reference])
+    def _entry_to_cancel(self) -> EntryState | None:
+        by_reference = find_entries([self._reference])
         if not by_reference:
             # On MySQL, the entry may be newer than this transaction's snapshot. An UPDATE still finds such a row, and
             # makes it visible to the next read.
             unsent = entries.with_reference(self._reference).exclude(state=OutboxState.SENT)
             if unsent.update(updated_at=timezone.now()):
-                by_reference = cancels.find_entries([self._reference])
+                by_reference = find_entries([self._reference])
         return by_reference.get(self._reference)
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
@@ -122,7 +129,7 @@ class OutboxControl:
                 return already_signaled(name)
         return None
 
-    def _store(self, entry: OutboxEntry | cancels.Entry | None, *, delivers: bool, **fields: str) -> OutboxCommand:
+    def _store(self, entry: OutboxEntry | EntryState | None, *, delivers: bool, **fields: str) -> OutboxCommand:
         """`delivers` means that this process is about to deliver the command."""
         now = timezone.now()
         return OutboxCommand.objects.using(self._alias).create(
@@ -134,7 +141,7 @@ class OutboxControl:
             **fields,
         )
 
-    def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
+    def _deliver_now(self, entry: OutboxEntry | EntryState | None, command: OutboxCommand) -> Task | None:
         """Deliver the command, or else leave it to a relay. Return the task if it was a cancel."""
         if self._has_pending_before(command):
             self._leave_to_relay(command)
@@ -181,5 +188,81 @@ class OutboxControl:
         return self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
 
 
-def _is_unsent(entry: OutboxEntry | cancels.Entry | None) -> bool:
+def _is_unsent(entry: OutboxEntry | EntryState | None) -> bool:
     return entry is not None and entry.state != OutboxState.SENT
+
+
+class EntryState(NamedTuple):
+    pk: int
+    state: str
+    destination: str
+    task_id: str
+
+
+def find_entries(references: Collection[str]) -> dict[str, EntryState]:
+    """Return the entries that exist, by reference. Each engine needs its own prefix search to use the index."""
+    if not references:
+        return {}
+    connection = connections[entries.database()]
+    # The letter g follows every hexadecimal digit, so it ends the range of digests that begin with a reference.
+    select = f"SELECT SUBSTR(key_digest, 1, 32), id, state, destination, task_id FROM {ENTRY_TABLE} WHERE "
+    values: list[Any]
+    if connection.vendor == "postgresql":
+        # The operators with ~ compare bytes, as the index does. Without ORDER BY, the planner might scan the table,
+        # expecting to reach the LIMIT soon.
+        first_match = (
+            f"{select}key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') ORDER BY key_digest USING ~<~ LIMIT 1"
+        )
+        statement, values = f"SELECT e.* FROM unnest(%s::text[]) prefix, LATERAL ({first_match}) e", [list(references)]
+    elif connection.vendor == "sqlite":
+        statement = " UNION ALL ".join([f"{select} key_digest >= %s AND key_digest < %s"] * len(references))
+        values = [bound for reference in references for bound in (reference, f"{reference}g")]
+    else:
+        statement = select + " OR ".join(["key_digest LIKE %s"] * len(references))
+        values = [f"{connection.ops.prep_for_like_query(reference)}%" for reference in references]
+    with connection.cursor() as cursor:
+        cursor.execute(statement, values)
+        return {reference: EntryState(*row) for reference, *row in cursor.fetchall()}
+
+
+def store_cancels(
+    tasks: Mapping[str, EntryState | None], reason: str | tree_cancels.Payload | None, destination: str
+) -> None:
+    """Mark the unsent entries as canceled, and insert a cancel command for each reference or task ID in `tasks`.
+
+    `destination` is for the tasks without an entry. A `tree_cancels.Payload` cancels the descendants too.
+    """
+    if not tasks:
+        return
+    connection, created_at = connections[entries.database()], timezone.now()
+    now = connection.ops.adapt_datetimefield_value(created_at)
+    # An entry that Orbit refused is canceled too, or an operator could send it again.
+    unsent_ids = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
+    rows: list[tuple[str, int | None, str]] = []
+    for reference, entry in tasks.items():
+        if entry is None:
+            rows.append((reference, None, destination))
+        else:
+            rows.append((reference, entry.pk, entry.destination))
+    due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
+    shared_values = (encode_text(reason), due_at, now)
+    with connection.cursor() as cursor:
+        if unsent_ids:
+            # IS TRUE keeps the planner from preferring an index by state to the primary key.
+            cursor.execute(
+                f"UPDATE {by_index(connection, 'PRIMARY')}"
+                " SET state = 'PENDING', canceled_at = %s, updated_at = %s, error_code = '', error_message = ''"
+                f" WHERE id IN ({id_list(unsent_ids)}) AND (state <> 'SENT' AND superseded_by IS NULL"
+                " AND (canceled_at IS NULL OR error_code = %s)) IS TRUE",
+                [now, now, CANCEL_REFUSED],
+            )
+        cursor.execute(
+            f"INSERT INTO {COMMAND_TABLE} (reference, entry_id, destination, payload, next_attempt_at, created_at,"
+            " action, state, attempts, name, error_code, error_message) VALUES "
+            + ", ".join(["(%s, %s, %s, %s, %s, %s, 'CANCEL', 'PENDING', 0, '', '', '')"] * len(rows)),
+            [value for row in rows for value in (*row, *shared_values)],
+        )
+    cancels_stored.send(connection, references=list(tasks), created_at=created_at)
+    destinations = {row_destination for _reference, _entry_id, row_destination in rows}
+    for row_destination in destinations:
+        wake_relay_on_commit(connection.alias, row_destination)

@@ -24,10 +24,10 @@ from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, CHECK_SECONDS_MIN, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox import erasures, old_rows
 from orbit_sdk.contract.outbox.erasures import ERASED, erased
+from orbit_sdk.contract.outbox.rows import TOO_OLD
 from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
-from orbit_sdk.contract.outbox.too_old import CODE as TOO_OLD
-from orbit_sdk.contrib.django.defining.priorities import possible_levels
+from orbit_sdk.contrib.django.defining.submissions import possible_levels
 from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of

@@ -24,7 +24,7 @@ from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.contrib.django.defining.payloads import read_payload
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState, OutboxTag
-from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.outbox import controls, entries
 from orbit_sdk.contrib.django.outbox.indexes import entries_with_tag, tags_in
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import NotFound, PermissionDenied
@@ -53,10 +53,10 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
         targets = _find_targets(reader, tag, destination)
         payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
         for first in range(0, len(targets), CANCELS_MAX):
-            cancels.store(dict(targets[first : first + CANCELS_MAX]), payload, destination)
+            controls.store_cancels(dict(targets[first : first + CANCELS_MAX]), payload, destination)
 
 
-def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, cancels.Entry | None]]:
+def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, controls.EntryState | None]]:
     tagged_entries = UnsentEntries(tag, destination)
     # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
     unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
@@ -69,7 +69,7 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
 
     # A child needs no cancel of its own: it is canceled or spared together with its parent.
     handled_parents = {*parent_id_by_task, *spared_ids}
-    candidates: dict[str, cancels.Entry | None] = {}
+    candidates: dict[str, controls.EntryState | None] = {}
     for task_id in sorted(parent_id_by_task):
         if parent_id_by_task[task_id] not in handled_parents:
             candidates[task_id] = None
@@ -77,11 +77,13 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
     return [(target, entry) for target, entry in candidates.items() if target not in spared_ids]
 
 
-def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
+def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, controls.EntryState]]:
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & (Q(canceled_at=None) | Q(error_code=CANCEL_REFUSED))
     rows = sorted(tagged_entries.columns(CURRENT, is_cancelable, "pk", "key", "state"))
-    by_reference = {entries.reference_of(key): cancels.Entry(pk, state, destination, "") for pk, key, state in rows}
+    by_reference = {
+        entries.reference_of(key): controls.EntryState(pk, state, destination, "") for pk, key, state in rows
+    }
     return [key for _, key, _ in rows], by_reference
 
 

@@ -64,7 +64,7 @@ class _Row(NamedTuple):
     wanted_age: float = math.inf
 
 
-class Lease:
+class SharedJobLease:
     """Takes, renews and gives up a job's lease. No method raises a database error.
 
     The job's thread calls `refresh()` regularly, skips the job while `is_standby`, and calls `close()` at the end.

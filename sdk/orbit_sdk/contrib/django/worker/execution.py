@@ -4,13 +4,16 @@ The `TaskResult` is only for the signals' receivers, and predicts what Orbit wil
 does not decide the task, because it raised `Unknown` or lost its lease.
 
 A task's `reconcile` function runs inside the task's middleware too, which `_enter_attempt` applies for it.
+
+A child goes straight to the server, without an outbox entry, so the id of its result is its task ID.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -21,22 +24,22 @@ from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultStatus, task_backends
-from orbit_sdk.contrib.django.defining import signals, tenant_activation
+from orbit_sdk.contrib.django.defining import signals, submissions, tenant_activation, tenants
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of, retry_on_applies_on_request
-from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload, types_of
+from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, Call, known_task, read_payload, types_of
 from orbit_sdk.contrib.django.defining.task import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
+from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import class_path, running_result
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
-from orbit_sdk.contrib.django.results.return_values import storable
-from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
 from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
-from orbit_sdk.contrib.django.worker.step_values import DjangoStepValues
+from orbit_sdk.contrib.django.worker.return_values import DjangoStepValues, storable
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models import workflow_calls
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.execution import (
@@ -63,6 +66,8 @@ from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, repo
 from orbit_sdk.worker.running.execution import will_raise, will_return
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
+from orbit_sdk.worker.workflows.children import result_of_child, submission_of_child, within_tenant
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 _log = logging.getLogger("orbit_sdk.tasks")
 # Values of `ctx.cancel_reason`.
@@ -367,3 +372,26 @@ def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, rep
         _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
         retry = getattr(result.task, "retry", None)
         return isinstance(retry, int) and ctx.attempt < retry
+
+
+def _submission(
+    task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
+) -> SubmitTask:
+    """A child with Django's default priority, 0, is submitted without one, and so inherits its parent's."""
+    # Building a result converts the arguments as `enqueue()` does.
+    converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
+    submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)
+    call = Call(converted.args, converted.kwargs, task.priority)
+    submission = submissions.submission_of(task, call, publisher.policy)
+    publisher.create_missing_queues()
+    return submission if task.priority else replace(submission, priority=None)
+
+
+def _within_tenant(task: DjangoTask, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+    return tenants.scope_of_child(task.get_backend().options, parent_tags).submission(child)
+
+
+# Importing this module adds Django tasks to the worker's generic functions.
+submission_of_child.register(compat.Task, _submission)
+within_tenant.register(compat.Task, _within_tenant)
+result_of_child.register(compat.Task, lambda task, result: types_of(task).result(result))

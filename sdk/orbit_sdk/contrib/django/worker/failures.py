@@ -6,13 +6,15 @@ can be canceled afterwards, and `is_refusal_reported` then prevents a second fol
 Failed entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored. It
 stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
 late. So this process remembers which recent entries it has handled.
+
+If an entry is older than the last recovery, its follow-up tasks get the time of that recovery as their restore token.
 """
 
 import hashlib
 import time
 from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 
 from django.db import router
 from django.db.models import Q
@@ -25,8 +27,8 @@ from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
-from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.wire import Answer, get
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.endings import Postponed, Watcher
@@ -191,3 +193,30 @@ class FailedEntries:
     def _position_id(self, handler: str) -> int:
         digest = hashlib.sha256(f"{self._destination}\n{handler}".encode()).digest()
         return _POSITION_IDS_FROM + int.from_bytes(digest[:6])
+
+
+class RestoredEntries:
+    """It asks Orbit about the last recovery only once, so use a new instance for each batch."""
+
+    def __init__(self, client: OrbitClient) -> None:
+        self._client = client
+
+    def token_of(self, request: str, created_at: datetime) -> str | None:
+        token = self._last_recovery
+        if token is None:
+            return None
+        recovered_at = datetime.fromtimestamp(int(token) / 1_000_000, UTC)
+        if created_at < project_time(recovered_at):
+            return token
+        # The entry is newer than the recovery. It has a token only if the task that enqueued it had one.
+        inherited: str | None = decode(request).get("restore_token")
+        return inherited
+
+    @cached_property
+    def _last_recovery(self) -> str | None:
+        return self._client.call(get("/v1/recovery", _read_token))
+
+
+def _read_token(answer: Answer) -> str | None:
+    token: str | None = answer.member("restore_token", str | None)
+    return token

@@ -16,7 +16,6 @@ from orbit_sdk.app import follow_ups as of_apps
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.limits import ENDINGS_MAX
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining.followers import follow_up_of, task_signature
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload, types_of
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
@@ -24,11 +23,11 @@ from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.defining.tenants import following
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
-from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
+from orbit_sdk.contrib.django.worker.task_worker import follow_up_of, orbit_backend, task_signature
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.encoding.typed_writing import stored
@@ -70,7 +69,7 @@ class FollowUps:
         # A process's *abilities* are the tasks that it can follow up. Only processes with the same abilities share a
         # lease, or during a deploy old code could keep the job from new code.
         kind = f"on_settled:{destination_of(self._alias)}"
-        with closing(Lease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
+        with closing(SharedJobLease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
             poll(
                 stopping,
                 lambda: in_turn(lease, self._check),

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 
-from orbit_sdk.contrib.django.sharing.leases import Lease
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
@@ -55,7 +55,7 @@ def poll(
         job_connection.close()
 
 
-def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
+def in_turn(lease: SharedJobLease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
     """Call `check` unless this process is a *standby*: another one holds `lease`. Return the seconds to wait."""
     # A standby reads the lease every time, to see whether it is free.
     lease.refresh(at_once=lease.is_standby)

@@ -21,7 +21,7 @@ from orbit_sdk.contrib.django.atomic.databases import has_records
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
-from orbit_sdk.contrib.django.sharing.leases import Lease, job_name
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import NotFound, PermissionDenied
@@ -43,7 +43,7 @@ class RecordPruner:
     def run(self, stopping: threading.Event) -> None:
         if stopping.wait(CHECK_SECONDS):
             return
-        with closing(Lease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
+        with closing(SharedJobLease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
             check = partial(self.check, stopping)
 
             def check_if_holding_lease() -> float:

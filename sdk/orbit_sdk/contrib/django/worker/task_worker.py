@@ -1,8 +1,11 @@
-"""Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
+"""Finds the tasks of a Django project, and turns them into handlers: those of `TASKS`, of an `App` and of libraries."""
 
 import logging
 import sys
-from typing import TYPE_CHECKING, Any
+import threading
+from contextlib import AbstractContextManager
+from inspect import Signature
+from typing import TYPE_CHECKING, Any, Protocol
 
 from django.apps import apps
 from django.utils.module_loading import autodiscover_modules, import_string
@@ -10,22 +13,24 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from orbit_sdk.app import App, follow_ups
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import DjangoTask, Task, task_backends
-from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, read_payload
+from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
+from orbit_sdk.contrib.django.defining.payloads import VERSION, declared_task, known_task, read_payload
+from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.worker.execution import register_task
-from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import tasks as rows
 from orbit_sdk.tasks.execution import load_middleware
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
+lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.contrib.django.server.discovery import node_finder
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
-    from orbit_sdk.worker.worker import Worker
+    from orbit_sdk.worker.worker import ExtensibleWorker, Worker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _failed_imports: set[str] = set()
@@ -154,3 +159,61 @@ def orbit_backend(alias: str) -> OrbitBackend:
     if not isinstance(backend, OrbitBackend):
         raise ConfigError(f"TASKS[{alias!r}] is not an OrbitBackend")
     return backend
+
+
+class TaskLibrary(Protocol):
+    """The tasks of another library. An app provides them through `orbit_library(alias)` on its AppConfig."""
+
+    version: str  # the handler version that all its tasks have, by which a worker recognizes them
+    advice: str  # for the log, if one of its tasks has no handler
+
+    @property
+    def queues(self) -> set[str]:
+        """The names of the queues that the library's tasks use."""
+
+    @property
+    def options(self) -> list[TaskOptions]:
+        """The options of the library's tasks."""
+
+    def running(self, concurrency: int) -> AbstractContextManager[None]:
+        """Return a context for the life of a worker's process. No thread runs yet, so the library may fork there."""
+
+    def set_up_supervisor(self) -> None:
+        """Prepare a process that only supervises workers."""
+
+    def register(self, handlers: Handlers) -> None: ...
+
+    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
+        """Return a context for the run of each worker."""
+
+    def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
+        """Keep the library's own records up to date. This is a background job of each worker."""
+
+    def active_queue_ids(self, client: OrbitClient) -> set[str]:
+        """Return the queues of tasks that are running or postponed, which the list of READY tasks does not show."""
+
+    def catch_up(self, client: OrbitClient) -> None:
+        """Do what `follow` would have done. `--burst` calls this instead."""
+
+    def wait_for_polls(self, client: OrbitClient) -> None:
+        """Wait for tasks that poll for the end of others, as Celery's chords do, before `--burst` exits."""
+
+
+def libraries_of(alias: str) -> list[TaskLibrary]:
+    found = [app.orbit_library(alias) for app in apps.get_app_configs() if hasattr(app, "orbit_library")]
+    return [library for library in found if library is not None]
+
+
+def follow_up_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:
+    wanted = getattr(options_of(task, backend), option)  # a task, its dotted path or None
+    if wanted is None:
+        return None
+    follow_up = known_task(wanted) if isinstance(wanted, str) else wanted
+    if not isinstance(follow_up, OrbitTask):
+        raise ConfigError(f"{option} must be a Django task on Orbit or its dotted path, not {wanted!r}")
+    # A pattern in TASK_OPTIONS can match the follow-up task too, which could then follow its own failures forever.
+    return None if follow_up.module_path == task.module_path and option == ON_FAILURE else follow_up
+
+
+def task_signature(task: DjangoTask) -> Signature:
+    return signature_of(task.func, takes_context=task.takes_context)

@@ -23,9 +23,14 @@ from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.worker.execution import register_task
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
-from orbit_sdk.contrib.django.worker.libraries import libraries_of
 from orbit_sdk.contrib.django.worker.polling import poll
-from orbit_sdk.contrib.django.worker.task_worker import loaded_task, orbit_backend, outbox_entry, project_task
+from orbit_sdk.contrib.django.worker.task_worker import (
+    libraries_of,
+    loaded_task,
+    orbit_backend,
+    outbox_entry,
+    project_task,
+)
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.errors import ConfigError, NotFound

@@ -12,7 +12,7 @@ from orbit_sdk.contrib.django.outbox.relay.relay import Turns
 from orbit_sdk.tasks import endings
 
 # A stall of the test machine must not end a lease.
-leases.Lease.__init__.__kwdefaults__["term_seconds"] = 3600
+leases.SharedJobLease.__init__.__kwdefaults__["term_seconds"] = 3600
 deliver, watch = RemoteOrbit.deliver, endings.watch
 
 

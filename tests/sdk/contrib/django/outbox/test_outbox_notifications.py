@@ -21,7 +21,7 @@ from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay import listening, relay
 from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
-from orbit_sdk.contrib.django.sharing.leases import Lease
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.running.background import in_background
 from tests.sdk.fake_api import a_task
@@ -84,7 +84,7 @@ def start(orbit, alias, monkeypatch):
     def start_relay(interval=INTERVAL):
         def run(stopping):
             seen.state = state
-            lease = Lease(lambda: "relay:", term_seconds=NEVER_SECONDS)
+            lease = SharedJobLease(lambda: "relay:", term_seconds=NEVER_SECONDS)
             relay.Relay(orbit, backend=alias).run(stopping, interval=interval, _lease=lease)
             connections.close_all()
 

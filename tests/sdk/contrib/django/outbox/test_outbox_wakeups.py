@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
-from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS
+from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches, wakeups
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -194,7 +194,7 @@ def test_needless_wake_ups_cause_a_limited_number_of_polls(orbit: InMemoryOrbit,
         while len(rounds) < 10 and time.monotonic() < began + 30:
             wakeups.wake_relay_on_commit("default", alias)
 
-    assert 10 <= len(rounds) <= 1 + (time.monotonic() - began) / GATHER_SECONDS
+    assert 10 <= len(rounds) <= 1 + (time.monotonic() - began) / BATCHING_SECONDS
 
 
 def test_the_address_identifies_the_database() -> None:

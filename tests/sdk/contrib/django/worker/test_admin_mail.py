@@ -27,8 +27,7 @@ from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.worker import admin_mail
-from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
-from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
+from orbit_sdk.contrib.django.worker.admin_mail import AdminMail, UnknownTasks
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Request, Response, post
 from orbit_sdk.errors import InvalidArgument

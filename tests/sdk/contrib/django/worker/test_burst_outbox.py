@@ -10,7 +10,7 @@ from orbit_sdk import OrbitError, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.worker import burst
+from orbit_sdk.contrib.django.worker import serving
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.supervision.burst import QUIET_ROUNDS, Burst
 
@@ -25,7 +25,7 @@ def postpone(action, state="PENDING", **fields):
 
 @pytest.fixture
 def outbox():
-    return burst.BurstOutbox(Relay(InMemoryOrbit(queues=["work"])), None)
+    return serving.BurstOutbox(Relay(InMemoryOrbit(queues=["work"])), None)
 
 
 @pytest.mark.parametrize(("action", "state"), [("CANCEL", "PENDING"), ("SIGNAL", "PENDING"), ("SCHEDULE", "PENDING")])
@@ -33,7 +33,7 @@ def test_it_waits_for_a_postponed_command_but_not_forever(outbox, monkeypatch, a
     postpone(action, state)
     assert outbox.send(False)
 
-    monkeypatch.setattr(burst, "POSTPONED_MAX", timedelta(0))
+    monkeypatch.setattr(serving, "POSTPONED_MAX", timedelta(0))
     with pytest.raises(OrbitError, match="cannot be sent"):
         outbox.send(False)
 

@@ -32,9 +32,8 @@ from orbit_sdk.contrib.django.server.options import project_folder
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.contrib.django.worker.green_threads import patching_notice
-from orbit_sdk.contrib.django.worker.libraries import TaskLibrary, libraries_of
 from orbit_sdk.contrib.django.worker.serving import ProjectService
-from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
+from orbit_sdk.contrib.django.worker.task_worker import TaskLibrary, libraries_of, orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.worker.databases.guard import guard_connections

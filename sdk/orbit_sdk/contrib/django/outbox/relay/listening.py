@@ -25,7 +25,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from orbit_sdk.contract import notifications
-from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS, Listener
+from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS, Listener
 from orbit_sdk.contrib.django.outbox.wakeups import STREAM, WakeUps, channel_of, uses_notifications
 
 _log = logging.getLogger("orbit_sdk.outbox")
@@ -34,7 +34,7 @@ OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its 
 
 # The longest pause while the worker has no free slot. It must be short, because it also delays urgent tasks, and tasks
 # for other workers.
-SATURATED_GATHER_SECONDS = 0.2
+SATURATED_BATCHING_SECONDS = 0.2
 # The holder's shorter time between polls, which makes up for the polls that the standbys do not make.
 SHARED_POLL_SECONDS = 0.05
 
@@ -115,7 +115,7 @@ class Announcements(WakeUps):
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at
         if self._follows_silence:
-            ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
+            ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + BATCHING_SECONDS)
         while not self._receive():
             remaining = ends_at - time.monotonic()
             if stopping.is_set() or remaining <= 0:
@@ -218,7 +218,7 @@ class Pacer:
         seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
         self._was_woken = self._wake_ups.wait(seconds, self._stopping)
         if was_woken_in_vain:  # Further useless wake-ups must not make the relay run rounds without a pause.
-            self._stopping.wait(self._left_of(GATHER_SECONDS))
+            self._stopping.wait(self._left_of(BATCHING_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool, was_single: bool = False) -> None:
         """Pause after a round that sent something, so that further entries are gathered into one batch.
@@ -237,7 +237,7 @@ class Pacer:
         else:
             self._was_woken = False
         if not (was_single and self._was_woken):
-            self._stopping.wait(self._left_of(GATHER_SECONDS))
+            self._stopping.wait(self._left_of(BATCHING_SECONDS))
         if self._is_shared():  # Another instance may have a free slot, so this worker's saturation is ignored.
             return
         if not may_have_more:
@@ -245,10 +245,10 @@ class Pacer:
 
     def _gather_while_saturated(self) -> None:
         while True:
-            seconds_left = self._left_of(SATURATED_GATHER_SECONDS)
+            seconds_left = self._left_of(SATURATED_BATCHING_SECONDS)
             if not seconds_left or not self._is_saturated():
                 return
-            if self._stopping.wait(min(seconds_left, GATHER_SECONDS)):
+            if self._stopping.wait(min(seconds_left, BATCHING_SECONDS)):
                 return
 
     def _poll_seconds(self) -> float:

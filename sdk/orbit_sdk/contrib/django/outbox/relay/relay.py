@@ -32,13 +32,13 @@ from orbit_sdk.contract.outbox.pruning import PRUNE_ENTRIES, Pruner
 from orbit_sdk.contract.outbox.relay import RoundResult as RoundResult
 from orbit_sdk.contract.outbox.relay import Rounds
 from orbit_sdk.contract.outbox.table import OutboxTable
-from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS, Listener
+from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS, Listener
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, retry_all
 from orbit_sdk.contrib.django.outbox.relay.listening import Announcements, Pacer
 from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
-from orbit_sdk.contrib.django.sharing.leases import Lease
+from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.errors import InvalidRequest, OrbitError
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
@@ -122,7 +122,7 @@ class Relay:
         kept: timedelta | None = None,
         report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
         is_saturated: Callable[[], bool] = lambda: False,
-        _lease: Lease | None = None,
+        _lease: SharedJobLease | None = None,
     ) -> None:
         """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
 
@@ -267,7 +267,7 @@ class Relay:
 class Turns:
     """A relay without a lease always sends."""
 
-    def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
+    def __init__(self, lease: SharedJobLease | None, wake_ups: Listener) -> None:
         self._lease = lease
         self._wake_ups = wake_ups
         # The latest wake-ups are a stream if even the oldest is recent.
@@ -329,5 +329,7 @@ class Turns:
             is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
             if not is_stream:
                 return True
-            stopping.wait(GATHER_SECONDS)  # Without a pause, each wake-up of the stream would cost a pass of this loop.
+            stopping.wait(
+                BATCHING_SECONDS
+            )  # Without a pause, each wake-up of the stream would cost a pass of this loop.
         return False

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.queue_names import look_up_again
-from orbit_sdk.contract.outbox import too_old
+from orbit_sdk.contract.outbox import rows
 from orbit_sdk.contract.outbox.orbit import Orbit
 from orbit_sdk.contract.outbox.pruning import Release
 from orbit_sdk.contract.outbox.rows import BODY_BYTES_MAX, PATH, Answer, Row, Status, Unsendable, body_of, queue_of
@@ -62,7 +62,7 @@ class RemoteOrbit(Orbit):
 
     def _answer_to_failed_request(self, error: OrbitError) -> Answer:
         code, message = describe(error)
-        if too_old.is_too_old(code, message):
+        if rows.is_too_old(code, message):
             return Answer.of_error(code, message)
         if error.outcome_unknown:
             return Answer(Status.UNANSWERED, code=code, message=message)

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk.contract.outbox.wakeups import GATHER_SECONDS
+from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS
 from orbit_sdk.contrib.django.outbox.relay import listening
-from orbit_sdk.contrib.django.outbox.relay.listening import SATURATED_GATHER_SECONDS, Pacer
+from orbit_sdk.contrib.django.outbox.relay.listening import SATURATED_BATCHING_SECONDS, Pacer
 
 INTERVAL = 1.0
 
@@ -56,9 +56,9 @@ def pacer_in_round(clock: Any, woken_at: float, is_saturated: Callable[[], bool]
     [
         pytest.param(math.inf, 0, INTERVAL, id="nothing follows"),
         pytest.param(0.03, 0, 0.03, id="a slot is free"),
-        pytest.param(0.001, 0, GATHER_SECONDS, id="a fast stream"),
-        pytest.param(0.03, math.inf, SATURATED_GATHER_SECONDS, id="no slot is free"),
-        pytest.param(0.03, 0.04, 0.03 + GATHER_SECONDS, id="a slot becomes free"),
+        pytest.param(0.001, 0, BATCHING_SECONDS, id="a fast stream"),
+        pytest.param(0.03, math.inf, SATURATED_BATCHING_SECONDS, id="no slot is free"),
+        pytest.param(0.03, 0.04, 0.03 + BATCHING_SECONDS, id="a slot becomes free"),
         pytest.param(0.3, math.inf, 0.3, id="a lone task without a free slot"),
     ],
 )
@@ -77,7 +77,7 @@ def test_an_entry_that_follows_a_single_one_does_not_wait(clock: Clock) -> None:
 def test_what_a_round_left_behind_needs_no_wake_up_and_no_slot(clock: Clock) -> None:
     pacer_in_round(clock, math.inf, lambda: True).wait_after_work(may_have_more=True)
 
-    assert clock.now == GATHER_SECONDS
+    assert clock.now == BATCHING_SECONDS
 
 
 def test_a_lone_task_just_after_a_poll_does_not_wait(clock: Clock) -> None:
@@ -97,4 +97,4 @@ def test_a_stream_without_wake_ups_is_polled_closely(clock: Clock) -> None:
 
     pacer.wait_after_work(may_have_more=False)
 
-    assert clock.now == pytest.approx(INTERVAL + GATHER_SECONDS)
+    assert clock.now == pytest.approx(INTERVAL + BATCHING_SECONDS)

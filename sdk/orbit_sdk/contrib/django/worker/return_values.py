@@ -1,19 +1,22 @@
-"""Lets a step of a Django task return what the task itself can return, and the results of `enqueue()`.
+"""Converts what a Django task or one of its steps returns to the JSON value that Orbit stores.
 
 Only the id, task and backend of such a result are recorded, because its arguments may be sensitive and its state
 changes.
 """
 
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.defining.payloads import declared_task, known_task
 from orbit_sdk.contrib.django.defining.task import copy_task
 from orbit_sdk.contrib.django.results.building import new_result
-from orbit_sdk.contrib.django.results.return_values import normalized
 from orbit_sdk.encoding.jsoncodec import DEPTH_MAX
-from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.encoding.typed_marks import is_wrapped
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.tasks.call_types import CallTypes
+from orbit_sdk.worker.outcomes import Fail, report_of_result
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.step_values import StepValues, invalid_result
 
@@ -61,3 +64,57 @@ class DjangoStepValues(StepValues):
         task = copy_task(declared)
         object.__setattr__(task, "backend", alias)  # `using` would check the declared queue against that backend.
         return new_result(task, reference["id"], args=(), kwargs={}, alias=alias)
+
+
+def storable(types: CallTypes, value: Any) -> Any:
+    """Raises Fail, not retryable, if Orbit cannot store the value."""
+    converted = normalized(types.stored_result(value))
+    # Readers convert a wrapped value back to its declared type. A Decimal is valid JSON and is not wrapped, so it needs
+    # a mark, or they would get a plain number.
+    if not is_wrapped(converted) and types.declares_decimals_of(value):
+        converted = marked(converted)
+    # The report is built only to find out whether the value can be sent.
+    report = report_of_result(converted)
+    if report.code is not None:
+        raise Fail(report.code, report.message)
+    return converted
+
+
+def normalized(value: Any) -> Any:
+    """Apply Django's conversions, and turn keys into strings as `json.dumps` does."""
+    return _convert(value, depth=1)
+
+
+def _convert(value: Any, depth: int) -> Any:
+    if isinstance(value, bytes):
+        return _text(value)
+    if isinstance(value, str) or not isinstance(value, Mapping | Sequence):
+        return value
+    if depth > DEPTH_MAX:
+        raise _unsendable(f"it has more than {DEPTH_MAX} levels")
+    if isinstance(value, Sequence):
+        return [_convert(item, depth + 1) for item in value]
+    converted = {}
+    for key, item in value.items():
+        name = _key(key)
+        if name in converted:
+            raise _unsendable(f"two keys of one mapping both become {name!r}")
+        converted[name] = _convert(item, depth + 1)
+    return converted
+
+
+def _key(key: Any) -> Any:
+    if isinstance(key, bytes):
+        return _text(key)
+    return json.dumps(key) if key is None or isinstance(key, int | float) else key
+
+
+def _text(data: bytes) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        raise _unsendable("it contains bytes that are not UTF-8") from None
+
+
+def _unsendable(reason: str) -> Fail:
+    return Fail("INVALID_RESULT", f"the result cannot be sent: {reason}")

@@ -11,7 +11,7 @@ from orbit_sdk import Debounce, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries, tag_cancels
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.tasks.reading import TaskReader
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.ledger.transitions import Ledger

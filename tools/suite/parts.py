@@ -97,7 +97,7 @@ WORKFLOW_TESTS = (
 ON_DJANGO_6_0 = Part("workflow on Django 6.0", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django="6.0")
 # The SDK's tests that depend most on the versions of the libraries.
 SDK_TESTS = (
-    "tests/sdk/contrib/django/atomic",
+    "tests/sdk/contrib/django/worker/atomic",
     "tests/sdk/worker/internals/test_checks.py",
     "tests/system/sdk/test_atomic_tasks.py::test_a_crash_after_the_commit_does_not_lose_what_a_callback_enqueues",
     "tests/sdk/test_lazy_annotations.py",

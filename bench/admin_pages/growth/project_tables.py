@@ -17,7 +17,7 @@ from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.django.checks import outbox_checks
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
+from orbit_sdk.contrib.django.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.worker.admin_mail import find_refusals

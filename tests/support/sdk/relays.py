@@ -16,8 +16,8 @@ from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
+from orbit_sdk.contrib.django.relay import relay
+from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
 from orbit_sdk.encoding.wire import Response
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.models import Namespace

@@ -8,7 +8,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from orbit_sdk.contrib.django import compat
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.worker.outcomes import lost
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.retention import Retention

@@ -4,8 +4,8 @@ import inspect
 
 import pytest
 
-from orbit_sdk.contrib.django.decorator import DecoratorOptions, task
 from orbit_sdk.contrib.django.defining.task import UsingOptions
+from orbit_sdk.contrib.django.tasks.decorator import DecoratorOptions, task
 from tests.support.fixtures import empty_tables
 from tests.system.combinations import options, plans
 from tests.system.combinations.plans import plan_of

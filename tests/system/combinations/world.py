@@ -9,7 +9,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from orbit_sdk import OrbitClient
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConnectionLost

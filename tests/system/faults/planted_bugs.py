@@ -430,7 +430,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "an atomic task ignores its completion record",
                 r"transfer\S+ happened [2-9] times",
-                "sdk/orbit_sdk/contrib/django/atomic/records.py",
+                "sdk/orbit_sdk/contrib/django/worker/atomic/records.py",
                 "json.dumps([digest, work.step])",
                 "json.dumps([work.ctx.attempt_id])",
             ),

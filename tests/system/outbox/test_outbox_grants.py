@@ -10,7 +10,7 @@ from django.utils import timezone
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxPlace, OutboxTag
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.system.outbox.test_outbox_order import cancel
 

@@ -22,7 +22,7 @@ from orbit_sdk.contrib.django.outbox import batches as outbox_batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.indexes import keys_of
-from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.contrib.django.relay import relay
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM

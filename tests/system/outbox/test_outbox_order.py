@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.indexes import keys_of
-from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.contrib.django.relay import relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, write
 from tests.support.sdk.relays import send as send

@@ -11,7 +11,7 @@ from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.contrib.django.relay import relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import node as node
 from tests.support.sdk.relays import outbox_statements, write

@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxPl
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.indexes import keys_of
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, intercept
 from tests.support.sdk.relays import send as send

@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import SendBatch, outcomes

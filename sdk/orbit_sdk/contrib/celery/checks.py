@@ -34,10 +34,10 @@ from orbit_sdk.contrib.celery.project import (
 from orbit_sdk.contrib.celery.tenants import tenant_headers
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
 from orbit_sdk.contrib.celery.worker import bootsteps
-from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
 from orbit_sdk.contrib.django.checks.project import check_engine
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.atomic.databases import database_of, require_migration
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask

@@ -21,8 +21,8 @@ from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.stages import Stage, Step, stage_of
-from orbit_sdk.contrib.django.atomic.databases import has_table
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.atomic.databases import has_table
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.states import TaskState
 from orbit_sdk.worker.handling.context import AttemptState, Context

@@ -17,7 +17,7 @@ from kombu.common import Broadcast
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
 from orbit_sdk.contrib.celery.identity import this_process
-from orbit_sdk.contrib.django.destinations import SendsToOrbit, orbit_backends
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit, orbit_backends
 from orbit_sdk.errors import ConfigError
 
 _log = logging.getLogger("orbit_sdk.celery")

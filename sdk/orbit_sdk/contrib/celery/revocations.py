@@ -25,9 +25,9 @@ from orbit_sdk.contrib.celery import deliveries, inspection, stages, statements,
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox import controls, entries
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.names import reference_of
 
 _log = logging.getLogger("orbit_sdk.celery")

@@ -18,8 +18,8 @@ from django.db.transaction import TransactionManagementError
 from orbit_sdk.contrib.celery.broker import uses_orbit
 from orbit_sdk.contrib.celery.locking import takes_lock
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.contrib.django.atomic.callbacks import sends_through_outbox
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.atomic.callbacks import sends_through_outbox
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.worker.internals.django import commit_hooks, has_test_case_block, open_blocks, runs_commit_hooks
 

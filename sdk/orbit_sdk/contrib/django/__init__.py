@@ -5,7 +5,8 @@
 
 `manage.py migrate` creates the outbox table, and `manage.py orbit` runs the enqueued tasks.
 
-The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with `backend.py`.
+The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with
+`backend/__init__.py`.
 
 - The *main* backend is "default", or else the first OrbitBackend in TASKS.
 - An outbox row's *destination* is the alias in TASKS whose relay sends it, or "" for the main backend.
@@ -19,10 +20,10 @@ from typing import TYPE_CHECKING
 
 # Django imports this package before its apps are ready.
 lazy from orbit_sdk.contrib.django.backend import OrbitBackend
-lazy from orbit_sdk.contrib.django.decorator import task
+lazy from orbit_sdk.contrib.django.tasks.decorator import task
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.task_types import Task, TaskContext, TaskResult
+    from orbit_sdk.contrib.django.tasks.task_types import Task, TaskContext, TaskResult
 else:
     lazy from orbit_sdk.contrib.django.defining.context import OrbitTaskContext as TaskContext
     lazy from orbit_sdk.contrib.django.defining.task import OrbitTask as Task

@@ -8,8 +8,8 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.defining.payloads import read_payload, types_of
-from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.admin_mail import UnknownTasks
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.schedules import find_schedules

@@ -11,11 +11,11 @@ from orbit_sdk import App
 from orbit_sdk.app import AppTask
 from orbit_sdk.app.app import DecoratorOptions as AppOptions
 from orbit_sdk.app.tasks import SubmitOptions
-from orbit_sdk.contrib.django import Task, TaskContext, TaskResult, compat, task, task_types
-from orbit_sdk.contrib.django.decorator import DecoratorOptions
+from orbit_sdk.contrib.django import Task, TaskContext, TaskResult, compat, task
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.task import UsingOptions
-from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskResult
+from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskResult, task_types
+from orbit_sdk.contrib.django.tasks.decorator import DecoratorOptions
 from orbit_sdk.tasks.options import CALL_NAMES, NAMES
 
 

@@ -9,7 +9,7 @@ from django.db import connections, transaction
 from orbit_sdk import App
 from django.tasks import signals
 from orbit_sdk.contrib.django import task
-from orbit_sdk.contrib.django.atomic import holds, records
+from orbit_sdk.contrib.django.worker.atomic import postponed_rows, records
 
 records.LOCK_WAIT_SECONDS = 1
 app = App()
@@ -54,7 +54,7 @@ def app_crash(name):
 
 @task(atomic=True, process=True)
 def crash_before_enqueue(name):
-    holds.POSTPONE_SECONDS = 1
+    postponed_rows.POSTPONE_SECONDS = 1
     transaction.on_commit(lambda: os._exit(1), "ledger")
     transaction.on_commit(partial(credit.enqueue, name), "ledger")
 

@@ -9,7 +9,6 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
 
 from orbit_sdk.contract.version import VERSION
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import DatabaseInMemory
 from orbit_sdk.contrib.django.server.installed import (
     ServerNotInstalled,
@@ -19,6 +18,7 @@ from orbit_sdk.contrib.django.server.installed import (
     server_version,
 )
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.errors import ConfigError
 lazy from orbit_sdk.contrib.django.server.discovery import own_url
 

@@ -14,8 +14,8 @@ from django.db import connections, router
 from django.db.models import Count
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.sharing.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
 
 UNREAD_MINUTES = 10
 _TABLE = OutboxEntry._meta.db_table

@@ -27,9 +27,9 @@ from orbit_sdk.contrib.django.defining.options import options_of, setting_errors
 from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
-from orbit_sdk.contrib.django.destinations import main_policy, orbit_backends
 from orbit_sdk.contrib.django.server.links import advice_for_links
 from orbit_sdk.contrib.django.server.mounts import has_project_login, mounts
+from orbit_sdk.contrib.django.sharing.destinations import main_policy, orbit_backends
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, signature_warning
@@ -185,7 +185,7 @@ def _check_limited_queues(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report what cannot be checked at import: the database of `atomic`, and a dotted path in `reconcile`."""
-    from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
+    from orbit_sdk.contrib.django.worker.atomic.databases import database_of, require_migration
 
     tasks = [(task.name, task.options, task.load_reconcile) for app in project.apps for task in app.tasks.values()]
     for path, task in project.tasks.items():

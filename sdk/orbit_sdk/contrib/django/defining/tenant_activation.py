@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 
 from orbit_sdk.contrib.django.defining import tenants
-from orbit_sdk.contrib.django.destinations import main_backend
+from orbit_sdk.contrib.django.sharing.destinations import main_backend
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.tasks.calls import Scope, Tenants
 

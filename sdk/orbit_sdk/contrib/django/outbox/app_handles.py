@@ -14,12 +14,12 @@ from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.outbox.pruning import SHORTEST_PERIOD
-from orbit_sdk.contrib.django.destinations import destination_of, main_backend
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.batches import write_call, write_calls
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.sharing.destinations import destination_of, main_backend
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
 from orbit_sdk.states import TaskState

@@ -15,12 +15,12 @@ from django.utils import timezone
 from orbit_sdk.contract.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox.erasures import is_sensitive
 from orbit_sdk.contract.outbox.sequences import sequence_key_in
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of, tags_in
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.errors import InvalidRequest

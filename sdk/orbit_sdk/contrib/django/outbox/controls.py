@@ -20,11 +20,11 @@ from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contract.outbox import tree_cancels
 from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED, Answer
 from orbit_sdk.contract.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
-from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.relay.remote import describe
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
+from orbit_sdk.contrib.django.relay.remote import describe
+from orbit_sdk.contrib.django.sharing.destinations import MAIN
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
@@ -34,7 +34,7 @@ _log = logging.getLogger("orbit_sdk.outbox")
 # Relays leave a command alone for this long if its caller delivers it, so that Orbit does not get it twice.
 _OWN_DELIVERY_TIME = timedelta(seconds=1)
 
-# Tells `atomic/holds.py` about new commands, because plain SQL sends no `post_save`.
+# Tells `worker/atomic/postponed_rows.py` about new commands, because plain SQL sends no `post_save`.
 cancels_stored = Signal()
 
 

@@ -28,10 +28,10 @@ from orbit_sdk.contract.outbox.rows import TOO_OLD
 from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.contrib.django.defining.submissions import possible_levels
-from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.contrib.django.sharing.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
 from orbit_sdk.encoding.jsoncodec import (
     InvalidJson,
     Literal,

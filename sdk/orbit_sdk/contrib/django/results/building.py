@@ -38,10 +38,10 @@ from orbit_sdk.contrib.django.defining.task import (
     copy_task,
 )
 from orbit_sdk.contrib.django.defining.tenants import current_scope
-from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.results.task_errors import class_path as class_path
 from orbit_sdk.contrib.django.results.task_errors import ended_the_task, error_of_class, errors_of, final_error
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.encoding.text_forms import parse_instant

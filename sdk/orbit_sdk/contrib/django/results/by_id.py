@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from orbit_sdk.contract.limits import NO_SUCH_TASK
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
-from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, alias_in, destination_of
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.sharing.destinations import MAIN, SendsToOrbit, alias_in, destination_of
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError
 

@@ -26,7 +26,6 @@ from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import controls, entries
 from orbit_sdk.contrib.django.outbox.indexes import entries_with_tag
@@ -34,6 +33,7 @@ from orbit_sdk.contrib.django.outbox.tag_cancels import CURRENT, REFUSED_OR_SUPE
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import GENERATED_KEY_PREFIX, project_time, reference_in
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit, destination_of
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.names import checked_integer, checked_name, is_id, reference_of
 from orbit_sdk.errors import ConfigError

@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError
 from orbit_sdk.contrib.django.defining.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.payloads import types_of
 from orbit_sdk.contrib.django.defining.tenants import current_scope
-from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit, destination_of
 from orbit_sdk.errors import ApiError
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl, Progress

@@ -12,12 +12,12 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError, connections, router, transaction
 from django.db.models import Model, QuerySet
 
-from orbit_sdk.contrib.django.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.server.connection import is_development_node, is_in_options, shared_outbox_marker
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase, ProjectDatabase
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError

@@ -16,11 +16,11 @@ from django.db import connections, router
 from django.db.models import QuerySet
 from django.db.utils import ConnectionHandler
 
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.server.connection import DATABASE_FILE, development_folder
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError

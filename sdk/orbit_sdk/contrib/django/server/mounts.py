@@ -7,7 +7,7 @@ from django.apps import apps
 from django.conf import settings
 from django.urls import NoReverseMatch, URLResolver, get_resolver, get_urlconf, reverse
 
-from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 
 APP_NAME = "orbit_site"
 

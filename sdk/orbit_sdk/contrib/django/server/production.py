@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 
 from orbit_sdk.contract.driver_errors import REFUSED_LOGIN_SECONDS_MAX
 from orbit_sdk.contract.stop_signals import exit_on_stop_signal, request_stop
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database, derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
@@ -17,6 +16,7 @@ from orbit_sdk.contrib.django.server.login_keys import node_keys
 from orbit_sdk.contrib.django.server.mounts import mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.errors import ConfigError, OrbitError
 
 _log = logging.getLogger("orbit_sdk.node")

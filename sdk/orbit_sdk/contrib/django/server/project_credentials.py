@@ -6,10 +6,10 @@ from typing import Any
 from django.conf import settings
 
 from orbit_sdk.client.discovered import DiscoveredCredentials
-from orbit_sdk.contrib.django.destinations import main_backend
 from orbit_sdk.contrib.django.server.connection import configured_credentials, find_credentials, is_in_options
 from orbit_sdk.contrib.django.server.discovery import ProjectNodes
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import main_backend
 from orbit_sdk.credentials import Credentials
 
 

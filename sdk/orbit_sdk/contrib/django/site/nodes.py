@@ -14,11 +14,11 @@ from django.utils.translation import gettext as _
 from orbit_sdk.client.transport import proxy_for
 from orbit_sdk.contract.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Refusal, Request, sign
 from orbit_sdk.contract.version import USER_AGENT
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.connection import find_credentials
 from orbit_sdk.contrib.django.server.discovery import node_urls
 from orbit_sdk.contrib.django.server.login_keys import login_keys
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
 

@@ -13,11 +13,11 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
-from orbit_sdk.contrib.django.destinations import alias_in, orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.results.stored_tasks import Row, StoredTasks, orbit_tables
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
+from orbit_sdk.contrib.django.sharing.destinations import alias_in, orbit_backends
 from orbit_sdk.encoding.wire import get, query_of
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound
 from orbit_sdk.models.tasks import TaskSummary

@@ -22,10 +22,10 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.answers import any_object
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, resendable
 from orbit_sdk.contrib.django.server import links
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, project_task
 from orbit_sdk.encoding.names import Id

@@ -16,8 +16,8 @@ from django.tasks.backends.base import BaseTaskBackend
 from django.utils.log import AdminEmailHandler
 
 from orbit_sdk.contrib.django.compat import BACKPORT, TaskResultStatus
-from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit
 from orbit_sdk.states import TaskState
 
 _LOGGERS = ("django.tasks", BACKPORT)

@@ -22,11 +22,11 @@ from django.db.models import Q
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.limits import WATCH_PERIOD
 from orbit_sdk.contrib.django.defining.payloads import read_payload
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.wire import Answer, get
 from orbit_sdk.errors import InvalidRequest

@@ -21,8 +21,8 @@ from orbit_sdk.contrib.django.defining.payloads import declared_task, read_paylo
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.defining.tenants import following
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database

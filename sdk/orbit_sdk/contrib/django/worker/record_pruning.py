@@ -17,11 +17,11 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django.atomic.databases import has_records
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
+from orbit_sdk.contrib.django.worker.atomic.databases import has_records
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import NotFound, PermissionDenied

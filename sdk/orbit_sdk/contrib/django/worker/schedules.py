@@ -21,7 +21,7 @@ from orbit_sdk.contrib.django.defining import tenants
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, Call, read_payload, types_of
 from orbit_sdk.contrib.django.defining.submissions import submission_of
-from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError

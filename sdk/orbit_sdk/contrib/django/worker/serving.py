@@ -17,13 +17,13 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contract.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.contrib.django.defining.queue_limits import apply_limits, declared_limits, report_unlisted_limits
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.server.guards import guard_for
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail, UnknownTasks

@@ -20,7 +20,7 @@ from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
-from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
+from orbit_sdk.contrib.django.sharing.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.worker.execution import register_task
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.polling import poll

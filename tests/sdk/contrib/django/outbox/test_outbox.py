@@ -31,7 +31,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxSt
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict, decode_request, encode_request
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, a_task
 from tests.support.in_turn import in_turn

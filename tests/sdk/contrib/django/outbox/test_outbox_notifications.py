@@ -19,8 +19,8 @@ from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.relay import listening, relay
-from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
+from orbit_sdk.contrib.django.relay import listening, relay
+from orbit_sdk.contrib.django.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.running.background import in_background

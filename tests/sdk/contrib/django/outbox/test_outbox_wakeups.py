@@ -17,7 +17,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches, wakeups
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.running.background import in_background
 from tests.sdk.fake_api import a_task

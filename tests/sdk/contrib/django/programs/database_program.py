@@ -278,7 +278,7 @@ class OutboxChecks(unittest.TestCase):
             self.assertEqual((older.state, newer.state), ("CANCELED", "SCHEDULED"))
 
     def test_a_locked_entry_does_not_keep_its_batch_locked(self) -> None:
-        from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
+        from orbit_sdk.contrib.django.relay.relay import ProjectTable
 
         if not connections[ALIAS].features.has_select_for_update_skip_locked:
             self.skipTest("the database has no row locks to skip")

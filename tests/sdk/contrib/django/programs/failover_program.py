@@ -47,7 +47,7 @@ SHORTENED = {
     f"{GUARD}.RESPONSE_SECONDS": RESPONSE_SECONDS,
     f"{GUARD}.CHECK_SECONDS": 0,
     "orbit_sdk.contract.watchdog.RETRANSMISSIONS_MAX": 2,
-    "orbit_sdk.contrib.django.outbox.relay.relay.FAILURE_SECONDS": 0.1,
+    "orbit_sdk.contrib.django.relay.relay.FAILURE_SECONDS": 0.1,
     "orbit_sdk.contrib.django.worker.polling.FAILURE_SECONDS": 0.1,
     "orbit_sdk.contrib.django.server.discovery.HEARTBEAT_SECONDS": 0.1,
     "orbit_sdk.contrib.django.worker.database_watch.OUTAGE_SECONDS_MAX": 1,
@@ -151,7 +151,7 @@ class FailoverChecks(unittest.TestCase):
         return type(entry).objects.using("direct").filter(pk=entry.pk, state="SENT").exists
 
     def start_relay(self) -> None:
-        from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+        from orbit_sdk.contrib.django.relay.relay import Relay
 
         self.enterContext(in_background(Relay(self.orbit).run, join_seconds=SECONDS))
 

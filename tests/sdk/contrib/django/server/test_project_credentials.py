@@ -11,9 +11,9 @@ from django.db.models.functions import Now
 
 from orbit_sdk import App, AsyncOrbitClient, Config, ConfigError, ConnectionLost, Credentials, OrbitClient, Worker
 from orbit_sdk.app.sending import policy_of_app
-from orbit_sdk.contrib.django.destinations import main_backend
 from orbit_sdk.contrib.django.server.models import NodeAddress
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import main_backend
 from tests.sdk.fake_api import QUEUE, running_api
 from tests.support.server import free_port
 

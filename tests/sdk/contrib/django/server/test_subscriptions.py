@@ -8,9 +8,9 @@ import pytest
 from django.db.models.functions import Now
 
 from orbit_sdk import AsyncOrbitClient, OrbitClient, SubmitTask
-from orbit_sdk.contrib.django.destinations import main_backend
 from orbit_sdk.contrib.django.server.models import NodeAddress
 from orbit_sdk.contrib.django.server.options import NodeOptions
+from orbit_sdk.contrib.django.sharing.destinations import main_backend
 from tests.support.server import free_port
 
 pytestmark = pytest.mark.django_db(transaction=True)

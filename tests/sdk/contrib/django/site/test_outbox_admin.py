@@ -10,7 +10,7 @@ from django.urls import include, path
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import reference_of
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.site import task_states
 from tests.support.sdk.backend import settings_of
 from tests.support.sdk.outbox_entries import write

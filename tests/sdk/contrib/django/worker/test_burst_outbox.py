@@ -9,7 +9,7 @@ from django.utils import timezone
 from orbit_sdk import OrbitError, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.worker import serving
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.supervision.burst import QUIET_ROUNDS, Burst

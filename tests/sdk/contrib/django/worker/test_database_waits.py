@@ -20,7 +20,9 @@ def orbit(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
     """An in-memory Orbit that acts as a worker in which every error comes from an outage."""
     outages = Mock(**{"is_unusable.return_value": False})
     monkeypatch.setattr("orbit_sdk.tasks.database_waits.outages", outages)
-    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.records.is_caused_by_outage", outages.is_caused_by_outage)
+    monkeypatch.setattr(
+        "orbit_sdk.contrib.django.worker.atomic.records.is_caused_by_outage", outages.is_caused_by_outage
+    )
     for module in ("tasks.database_waits", "contrib.django.atomic.records"):
         monkeypatch.setattr(f"orbit_sdk.{module}.borrowed_blocks", lambda alias: None)
     backends = {"memory": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}

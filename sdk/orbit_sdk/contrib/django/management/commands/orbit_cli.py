@@ -11,8 +11,8 @@ from django.core.management.base import BaseCommand
 
 from orbit_sdk.cli import run_command
 from orbit_sdk.cli.project import PROJECT_PROGRAM, Project
-from orbit_sdk.contrib.django.destinations import main_backend, orbit_backends
 from orbit_sdk.contrib.django.server.project_credentials import project_credentials
+from orbit_sdk.contrib.django.sharing.destinations import main_backend, orbit_backends
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.django import command_line

@@ -10,13 +10,13 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.server.connection import uses_development_node
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.guards import DevelopmentGuard
 from orbit_sdk.contrib.django.server.identity import confirm_database
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.errors import ConfigError
 
 

@@ -10,7 +10,6 @@ from django.core.management.base import BaseCommand, CommandError
 from orbit_sdk.contract.publication import is_published
 from orbit_sdk.contract.stop_signals import exit_on_stop_signal
 from orbit_sdk.contract.version import VERSION
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.package_source import (
@@ -21,6 +20,7 @@ from orbit_sdk.contrib.django.server.package_source import (
     objection_to_python,
     server_extras,
 )
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.errors import ConfigError
 
 

@@ -17,12 +17,12 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.contract.stop_signals import stop_signals
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.base import ServiceCommand
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
-from orbit_sdk.contrib.django.outbox.relay.relay import POLL_SECONDS, Relay, RoundResult
+from orbit_sdk.contrib.django.relay.relay import POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.guards import guard_for
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
 from orbit_sdk.errors import ConfigError

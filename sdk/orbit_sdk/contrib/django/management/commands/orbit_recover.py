@@ -24,14 +24,14 @@ from django.db import router
 
 from orbit_sdk.contract.fingerprints import OUTBOX_VARIABLE
 from orbit_sdk.contract.outbox.exports import entries_to_export, write_export
-from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
+from orbit_sdk.contrib.django.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.installed import server_command, server_environment
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
+from orbit_sdk.contrib.django.sharing.destinations import destination_of, orbit_backends
 from orbit_sdk.errors import ConfigError
 
 FINISHED_STATUSES = (0, 3)  # With 3, the server has listed entries that it cannot recover.

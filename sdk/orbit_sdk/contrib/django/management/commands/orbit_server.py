@@ -7,13 +7,13 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.development import DevelopmentNode
 from orbit_sdk.contrib.django.server.installed import require_platform, server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options, project_folder
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.running.system.execs import replace_process
 

@@ -13,10 +13,10 @@ from django.utils import timezone
 
 from orbit_sdk import FailedPrecondition, OrbitClient, SubmitTask
 from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, a_task
 from tests.support.sdk.backend import aliases

@@ -10,7 +10,7 @@ from orbit_sdk import SubmitTask
 from orbit_sdk.contract.outbox.relay import ORDERS
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import encode_request
-from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable, Relay
+from orbit_sdk.contrib.django.relay.relay import ProjectTable, Relay
 from orbit_sdk.testing import InMemoryOrbit
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgresql_only("reads its counters")]

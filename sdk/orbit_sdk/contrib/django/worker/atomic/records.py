@@ -19,11 +19,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.atomic.callbacks import Callbacks
-from orbit_sdk.contrib.django.atomic.children import decode_children, deferring_children, encode_children
-from orbit_sdk.contrib.django.atomic.databases import database_of, has_records, is_temporary, missing_table
-from orbit_sdk.contrib.django.atomic.escapes import refusing_escapes
 from orbit_sdk.contrib.django.models import CompletionRecord
+from orbit_sdk.contrib.django.worker.atomic.callbacks import Callbacks
+from orbit_sdk.contrib.django.worker.atomic.children import decode_children, deferring_children, encode_children
+from orbit_sdk.contrib.django.worker.atomic.databases import database_of, has_records, is_temporary, missing_table
+from orbit_sdk.contrib.django.worker.atomic.escapes import refusing_escapes
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.django_connections import borrowed_blocks
 from orbit_sdk.worker.databases.drivers import refuses_writes

@@ -29,12 +29,12 @@ from django.utils import timezone
 from orbit_sdk.app.canvas import Flow
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.tasks import AppTask
-from orbit_sdk.contrib.django.atomic.children import Published
-from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
-from orbit_sdk.contrib.django.atomic.holds import PostponedRows
 from orbit_sdk.contrib.django.defining import tenant_activation
-from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
+from orbit_sdk.contrib.django.worker.atomic.children import Published
+from orbit_sdk.contrib.django.worker.atomic.escapes import writes_to_outbox
+from orbit_sdk.contrib.django.worker.atomic.postponed_rows import PostponedRows
 from orbit_sdk.tasks.controls import Controls
 from orbit_sdk.worker.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
 from orbit_sdk.worker.workflows.caller import Caller

@@ -15,10 +15,10 @@ from django.utils import timezone
 from orbit_sdk import App, Config, ConfigError, Done, Fail, OrbitClient, RetryPolicy, Unknown
 from orbit_sdk.contract.limits import STEP_RESULTS_BYTES_MAX
 from orbit_sdk.contrib.django import compat, task
-from orbit_sdk.contrib.django.atomic.records import KEY_REUSE_SECONDS
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import CompletionRecord
+from orbit_sdk.contrib.django.worker.atomic.records import KEY_REUSE_SECONDS
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.testing import orbit_in_memory, run_handler
 from tests.support.sdk.backend import settings_of
@@ -169,7 +169,7 @@ def test_the_function_has_the_projects_own_lock_timeout(monkeypatch, as_on_mysql
             cursor.execute("SELECT @@innodb_lock_wait_timeout" if connection.vendor == "mysql" else "SHOW lock_timeout")
             return cursor.fetchone()[0]
 
-    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.records.LOCK_WAIT_SECONDS", 77)
+    monkeypatch.setattr("orbit_sdk.contrib.django.worker.atomic.records.LOCK_WAIT_SECONDS", 77)
     if as_on_mysql:
         monkeypatch.setattr(connection, "mysql_is_mariadb", False, raising=False)
     before = lock_timeout()

@@ -13,9 +13,9 @@ from orbit_sdk.contrib.django.defining import signals, submissions, tenant_activ
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call, encoded
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
-from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models.tasks import Accepted
 from orbit_sdk.tasks.calls import Calls, Outgoing, Scope, for_each_call, submit_call, submit_calls

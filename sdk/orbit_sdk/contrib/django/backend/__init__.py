@@ -34,7 +34,8 @@ from django.core import checks
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
-from orbit_sdk.contrib.django import backend_checks, compat
+from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.backend import setting_checks
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
@@ -48,12 +49,12 @@ from orbit_sdk.contrib.django.defining.task import (
     as_invalid_task,
     copy_task,
 )
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.results import building, by_id, finding
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, ResultBackend
 from orbit_sdk.contrib.django.server.connection import create_client, has_development_entries, is_configured
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
@@ -63,7 +64,7 @@ from orbit_sdk.tasks.controls import check_reason, warn_of_refused
 from orbit_sdk.tasks.options import HORIZON
 from orbit_sdk.tasks.schedule_option import Schedule
 lazy from orbit_sdk.client.blocking import OrbitClient
-lazy from orbit_sdk.contrib.django import enqueueing
+lazy from orbit_sdk.contrib.django.backend import enqueueing
 lazy from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 lazy from orbit_sdk.tasks.reading import TaskReader
 lazy from orbit_sdk.tasks.schedules import TaskPlan
@@ -142,7 +143,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     def known_policy(self) -> Policy | None:
         """The namespace's policy, if this process knows it. Makes no request, because `enqueue` needs it."""
         if self.options.get("POLICY"):
-            return Policy(backend_checks.policy_name(self.options))
+            return Policy(setting_checks.policy_name(self.options))
         try:
             return self.client.credentials.policy
         except ConfigError:
@@ -150,13 +151,13 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:  # type: ignore[override]  # Django iterates.
         """Run the system checks of this backend's settings."""
-        yield from backend_checks.check_settings(self)
+        yield from setting_checks.check_settings(self)
         if is_configured(self.options):
             yield from self.check_connection()
 
     def check_connection(self) -> Iterable[checks.CheckMessage]:
         """Warn about missing credentials. They are no error, because a web process that only enqueues needs none."""
-        yield from backend_checks.check_client(self)
+        yield from setting_checks.check_client(self)
 
     def submit_seconds(self) -> float:
         """How long to retry a direct submission. Raises ConfigError."""

@@ -33,11 +33,11 @@ from orbit_sdk.contract.outbox.relay import RoundResult as RoundResult
 from orbit_sdk.contract.outbox.relay import Rounds
 from orbit_sdk.contract.outbox.table import OutboxTable
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS, Listener
-from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, retry_all
-from orbit_sdk.contrib.django.outbox.relay.listening import Announcements, Pacer
-from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
+from orbit_sdk.contrib.django.relay.listening import Announcements, Pacer
+from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.errors import InvalidRequest, OrbitError

@@ -10,10 +10,10 @@ from django.core.checks import CheckMessage, Error, Warning
 from orbit_sdk.contrib.django.defining.options import setting_errors
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.tenants import tenant_function
-from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.building import APP
 from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 

@@ -2,7 +2,7 @@
 
 Aliases whose OPTIONS name the same server and namespace have the same destination: the first of those aliases.
 
-The layers below `backend.py` may not import it, so this module also gives them the project's backends, as
+The layers below `backend/__init__.py` may not import it, so this module also gives them the project's backends, as
 `SendsToOrbit`.
 """
 

@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTa
 from orbit_sdk.tasks.options import DefinitionOptions
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
+    from orbit_sdk.contrib.django.tasks.task_types import ContextDecorator, ContextTask, Decorator, Task
 
 
 class DecoratorOptions(DefinitionOptions, total=False):

@@ -9,8 +9,8 @@ from orbit_sdk import OrbitClient
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.relay.remote import ATTEMPTS_BEFORE_PROBE
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.relay.remote import ATTEMPTS_BEFORE_PROBE
 from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.fake_api import FakeApi, a_task
 

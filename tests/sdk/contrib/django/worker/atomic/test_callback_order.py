@@ -11,7 +11,7 @@ from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.testing import orbit_in_memory
-from tests.sdk.contrib.django.atomic.test_boundaries import as_step, as_task, outbox_rows, write
+from tests.sdk.contrib.django.worker.atomic.test_boundaries import as_step, as_task, outbox_rows, write
 from tests.support.sdk.backend import settings_of
 from tests.support.waiting import eventually
 
@@ -79,7 +79,7 @@ def test_a_call_joins_its_burst_and_starts_its_waits_at_its_turn():
 
 
 def test_a_slow_callback_extends_the_hold(monkeypatch):
-    monkeypatch.setattr("orbit_sdk.contrib.django.atomic.holds.RENEW_SECONDS", 0.05)
+    monkeypatch.setattr("orbit_sdk.contrib.django.worker.atomic.postponed_rows.RENEW_SECONDS", 0.05)
     extended = []
 
     def upload():

@@ -4,7 +4,7 @@ import runpy
 
 import pytest
 
-from orbit_sdk.contrib.django.atomic.callbacks import UNKNOWN, calls_in, value_of
+from orbit_sdk.contrib.django.worker.atomic.callbacks import UNKNOWN, calls_in, value_of
 
 ARGUMENTS = (
     *("", "None", "True, False", "-1", "''", "0, 300, 1.5", "()", "[]", "{}", "[1, 2, 3]", "{'a': x, 'b': x}"),

@@ -34,7 +34,7 @@ class WakeUp(threading.Event):
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for a datagram, the event or the timeout. Return False after a timeout.
 
-        Wake-ups are at least `GATHER_SECONDS` apart, so that a stream of entries forms batches. After a round with a
+        Wake-ups are at least `BATCHING_SECONDS` apart, so that a stream of entries forms batches. After a round with a
         single row, a batch is unlikely, so there is no pause.
         """
         self.was_woken = False

@@ -9,8 +9,6 @@ Each row has a `kind`, and these members:
     SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
 
 `task_id` can be a reference. A call with `cancel` is a tombstone.
-
-A project can be deployed before its server is upgraded. Such a row stays pending, and is never sent in a weaker form.
 """
 
 import json
@@ -146,6 +144,10 @@ def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None
 
 
 def is_too_old(code: str, message: str) -> bool:
+    """Whether a server or relay has refused a row because it does not know a field or the request.
+
+    A project can be deployed before its server is upgraded. The row stays pending, and is never sent in a weaker form.
+    """
     return code in _TOO_OLD_REFUSALS and _TOO_OLD_REFUSALS[code] in message
 
 

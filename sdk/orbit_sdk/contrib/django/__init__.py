@@ -5,8 +5,8 @@
 
 `manage.py migrate` creates the outbox table, and `manage.py orbit` runs the enqueued tasks.
 
-The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with
-`backend/__init__.py`.
+The packages follow the path of a task: `defining`, `backend`, `outbox`, `relay`, `server`, `worker` and `results`.
+Start with `backend`.
 
 - The *main* backend is "default", or else the first OrbitBackend in TASKS.
 - An outbox row's *destination* is the alias in TASKS whose relay sends it, or "" for the main backend.

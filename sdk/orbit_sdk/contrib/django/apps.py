@@ -34,18 +34,14 @@ class OrbitConfig(AppConfig):
 
         # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
         PROJECT_PARTS["outbox"] = f"{self.name}.outbox.app_handles:OutboxHandle"
-        PROJECT_PARTS["policy"] = f"{self.name}.destinations:main_policy"
+        PROJECT_PARTS["policy"] = f"{self.name}.sharing.destinations:main_policy"
         PROJECT_PARTS["tenants"] = f"{self.name}.defining.tenant_activation:AppTenants"
-        PROJECT_PARTS["records"] = f"{self.name}.atomic.records:ProjectRecords"
+        PROJECT_PARTS["records"] = f"{self.name}.worker.atomic.records:ProjectRecords"
         PROJECT_PARTS["testing"] = f"{self.name}.testing"
-        PROJECT_PARTS["testing_policy"] = f"{self.name}.destinations:policy_in_settings"
+        PROJECT_PARTS["testing_policy"] = f"{self.name}.sharing.destinations:policy_in_settings"
 
     def ready(self) -> None:
-        from orbit_sdk.contrib.django.checks import (
-            node_checks,  # noqa: F401
-            project,  # noqa: F401 (registers them)
-        )
-        from orbit_sdk.contrib.django.checks import project as site_checks  # noqa: F401
+        from orbit_sdk.contrib.django.checks import node_checks, project  # noqa: F401 (registers them)
         from orbit_sdk.contrib.django.migrations._waits import report_waits
         from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 

@@ -4,12 +4,11 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX, QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import AlreadyExists, ConfigError, OrbitError, PermissionDenied, RevisionConflict
-from orbit_sdk.models.queues import Queue, rate_text
-lazy from orbit_sdk.models.queues import RATE_FORM, StartRate, read_rate
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.models.queues import RATE_FORM, Queue, StartRate, rate_text, read_rate
 
 Limits = dict[str, Any]  # keyword arguments of `create_queue` and `update_queue`
 

@@ -3,10 +3,6 @@
 Orbit refuses a repeated idempotency key if the content differs, but one call has several *forms*. Its payload has an
 `id` only if it went through the outbox. Its level depends on the SDK's version, and on whether the process knew the
 namespace's policy.
-
-The steps are finest near 0, because projects mostly use small numbers. Under AGED, the default is level 1, which leaves
-level 0 for negative priorities. If the policy is not known, the default stays at 0: under STRICT, level 1 would always
-outrank the default of every other client.
 """
 
 import hashlib
@@ -151,6 +147,12 @@ def find_same_call(client: OrbitClient, key: str, task: SubmitTask) -> Accepted 
 
 
 def orbit_priority(priority: int, policy: Policy | None) -> int:
+    """Map Django's priority, −100 to 100, to a level: −9 to 9 under STRICT, and 0 to 9 under AGED.
+
+    The steps are finest near 0, because projects mostly use small numbers. Under AGED, the default is level 1, which
+    leaves level 0 for negative priorities. If the policy is not known, the default stays at 0: under STRICT, level 1
+    would always outrank the default of every other client.
+    """
     level = bisect_right(_LEVEL_STARTS, abs(priority))
     if policy is Policy.STRICT:
         return level if priority >= 0 else -level

@@ -1,8 +1,6 @@
 """Cancels and signals a task through the project's database, so that the request commits with the transaction.
 
 A task without an entry counts as sent: it was submitted directly, or its entry was pruned.
-
-Even an unsent entry needs a cancel command, because a relay may be sending it at this moment.
 """
 
 import logging
@@ -15,7 +13,6 @@ from django.db.models import QuerySet
 from django.dispatch import Signal
 from django.utils import timezone
 
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contract.outbox import tree_cancels
 from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED, Answer
@@ -23,12 +20,12 @@ from orbit_sdk.contract.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
-from orbit_sdk.contrib.django.relay.remote import describe
 from orbit_sdk.contrib.django.sharing.destinations import MAIN
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.tasks.controls import DirectControl, Refusal, already_signaled
+lazy from orbit_sdk.client.blocking import OrbitClient
 
 _log = logging.getLogger("orbit_sdk.outbox")
 # Relays leave a command alone for this long if its caller delivers it, so that Orbit does not get it twice.
@@ -150,7 +147,7 @@ class OutboxControl:
             task = self._send(command, entry.task_id if entry else None)
         except OrbitError as error:
             # PermissionDenied is not final here, because a relay's credential may allow what this process's does not.
-            is_final = Answer.of_error(*describe(error)).is_final and not isinstance(error, PermissionDenied)
+            is_final = Answer.of_error(*entries.describe(error)).is_final and not isinstance(error, PermissionDenied)
             if is_final:  # The caller gets the refusal, so no relay must try again.
                 self._commands.filter(pk=command.pk).delete()
                 raise
@@ -230,7 +227,8 @@ def store_cancels(
 ) -> None:
     """Mark the unsent entries as canceled, and insert a cancel command for each reference or task ID in `tasks`.
 
-    `destination` is for the tasks without an entry. A `tree_cancels.Payload` cancels the descendants too.
+    `destination` is for the tasks without an entry. A `tree_cancels.Payload` cancels the descendants too. Even an
+    unsent entry needs a command, because a relay may be sending it at this moment.
     """
     if not tasks:
         return

@@ -45,7 +45,7 @@ from orbit_sdk.encoding.names import reference_of as reference_of
 from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
+from orbit_sdk.errors import ApiError, InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.repeated_calls import Definition
@@ -506,3 +506,9 @@ def _complete_retry(retry: Any) -> Any:
         "multiplier": limits.RETRY_MULTIPLIER_DEFAULT,
         **retry,
     }
+
+
+def describe(error: OrbitError) -> tuple[str, str]:
+    if isinstance(error, ApiError):
+        return error.code, error.message
+    return "INVALID_ARGUMENT" if isinstance(error, InvalidRequest) else type(error).__name__, str(error)

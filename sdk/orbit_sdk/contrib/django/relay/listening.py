@@ -7,8 +7,8 @@ While every entry is announced, the relay can poll less often. But a writer may 
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
 A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
-entries, the next begins no sooner than GATHER_SECONDS later. Here, a notification counts as a wake-up, and a *session*
-is a database connection.
+entries, the next begins no sooner than BATCHING_SECONDS later. Here, a notification counts as a wake-up, and a
+*session* is a database connection.
 """
 
 import logging
@@ -226,7 +226,7 @@ class Pacer:
         If a wake-up announced that round, the pause first waits for the next wake-up. If a poll found the work, its
         writer's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
 
-        `may_have_more` means that more rows may be due already. The pause then lasts at most GATHER_SECONDS.
+        `may_have_more` means that more rows may be due already. The pause then lasts at most BATCHING_SECONDS.
         """
         was_found_by_poll = self._was_idle and not self._was_woken
         self._has_unannounced_work |= was_found_by_poll

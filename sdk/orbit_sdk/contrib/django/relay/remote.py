@@ -17,7 +17,7 @@ from orbit_sdk.contract.outbox.orbit import Orbit
 from orbit_sdk.contract.outbox.pruning import Release
 from orbit_sdk.contract.outbox.rows import BODY_BYTES_MAX, PATH, Answer, Row, Status, Unsendable, body_of, queue_of
 from orbit_sdk.contrib.django.defining.submissions import find_same_call
-from orbit_sdk.contrib.django.outbox.entries import decode_request
+from orbit_sdk.contrib.django.outbox.entries import decode_request, describe
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.encoding import wire
 from orbit_sdk.errors import (
@@ -128,12 +128,6 @@ class RemoteOrbit(Orbit):
 
     def report_delay(self, answer: Answer) -> None:
         self.log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", answer.code, answer.message)
-
-
-def describe(error: OrbitError) -> tuple[str, str]:
-    if isinstance(error, ApiError):
-        return error.code, error.message
-    return "INVALID_ARGUMENT" if isinstance(error, InvalidRequest) else type(error).__name__, str(error)
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,6 @@ Each page is then *shown* in the order of the `enqueue()` calls, also newest fir
 enqueued, and C overtakes B in the outbox. A page of two is read as [B, C] and shown as [C, B], so the user asks for the
 page after B. Reading on from B would list C again, so the first pages are read once more, up to REREAD_RESULTS_MAX
 results, to find that page's end.
-
-A task in Orbit needs its entry too, for the result's id and the time of the call.
 """
 
 import heapq
@@ -18,7 +16,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.db.models import Q
 
@@ -26,10 +24,6 @@ from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import controls, entries
-from orbit_sdk.contrib.django.outbox.indexes import entries_with_tag
-from orbit_sdk.contrib.django.outbox.tag_cancels import CURRENT, REFUSED_OR_SUPERSEDED, UnsentEntries
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.building import GENERATED_KEY_PREFIX, project_time, reference_in
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
@@ -40,9 +34,10 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import FoundTask, TagSearch
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.models import OutboxEntry
+lazy from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+lazy from orbit_sdk.contrib.django.outbox import controls, entries
+lazy from orbit_sdk.contrib.django.outbox.indexes import entries_with_tag
+lazy from orbit_sdk.contrib.django.outbox.tag_cancels import CURRENT, REFUSED_OR_SUPERSEDED, UnsentEntries
 
 REREAD_RESULTS_MAX = 400
 
@@ -306,6 +301,7 @@ class TaggedEntries:
             yield from self._newest_first(REFUSED_OR_SUPERSEDED, failed, last_failed)
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
+        """Return the tasks' entries by task ID. They have each result's id and the time of its call."""
         by_task_id = self._by_reference(found)
         # A sensitive task hides the payload that has its reference, so its entry is found by the task's ID.
         hidden_ids = [

@@ -1,7 +1,4 @@
-"""Converts the browser's request and the server's reply. Only the listed headers and cookies pass.
-
-It follows `CsrfViewMiddleware`.
-"""
+"""Converts the browser's request and the server's reply. Only the listed headers and cookies pass."""
 
 from collections.abc import AsyncIterator, Iterator
 from http.cookies import SimpleCookie
@@ -122,7 +119,10 @@ class _AsyncDownload(_Download):
 
 
 def browser_origin(request: HttpRequest) -> str:
-    """Return the origin of the page that sent the request if the project trusts it, or else the request's own."""
+    """Return the origin of the page that sent the request if the project trusts it, or else the request's own.
+
+    The server needs it for its links and its CSRF check. The rules are those of `CsrfViewMiddleware`.
+    """
     own = f"{request.scheme}://{request.get_host()}"
     try:
         source = urlsplit(request.headers.get("Origin", request.headers.get("Referer", "")))

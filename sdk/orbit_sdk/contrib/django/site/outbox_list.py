@@ -34,14 +34,14 @@ from django.utils.formats import number_format
 from django.utils.translation import gettext
 
 from orbit_sdk.client import in_memory
-from orbit_sdk.contract.outbox.statements import by_index
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.results.stored_tasks import orbit_tables
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
+lazy from orbit_sdk.contract.outbox.statements import by_index
+lazy from orbit_sdk.contrib.django.outbox import entries as outbox
+lazy from orbit_sdk.contrib.django.results.stored_tasks import orbit_tables
 
 PART_SIZE = 5_000
 

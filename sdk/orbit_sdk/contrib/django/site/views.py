@@ -19,10 +19,14 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 from django.views.decorators.http import require_http_methods
 
 from orbit_sdk.contrib.django.server.mounts import has_project_login
-from orbit_sdk.contrib.django.site.forwarding import browser_origin, stripped_prefix
 lazy from orbit_sdk.contract.logins import Login
 lazy from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, refusing_admin_site, role_of
-lazy from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
+lazy from orbit_sdk.contrib.django.site.forwarding import (
+    browser_origin,
+    browser_response,
+    node_request,
+    stripped_prefix,
+)
 lazy from orbit_sdk.contrib.django.site.nodes import Unavailable, send
 
 # The project may have no Django template engine, or one that does not look into apps.

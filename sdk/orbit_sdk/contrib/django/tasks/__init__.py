@@ -1,4 +1,4 @@
-"""The public import path of the task class and its errors. Stored pickles and errors contain it."""
+"""The decorator `task`, the types for annotations, and the classes that stored pickles and errors name by this path."""
 
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,

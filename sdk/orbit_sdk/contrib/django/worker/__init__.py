@@ -6,7 +6,6 @@
 - A *refusal* is an outbox entry or command that Orbit has refused.
 - A *burst* is a run with `--burst`, which exits once no work is left.
 - A *recovery* is a run of `orbit_recover` after a restore from a backup.
-- A job's `Lease` lets one instance do the job for all. It is not the lease of an attempt.
 
 As arguments, `alias` names a backend in TASKS, and `row` is a task as Orbit's API returns it. `ctx` is the worker's
 context of an attempt, and `context` the one that a Django task receives.

@@ -4,8 +4,6 @@ The `TaskResult` is only for the signals' receivers, and predicts what Orbit wil
 does not decide the task, because it raised `Unknown` or lost its lease.
 
 A task's `reconcile` function runs inside the task's middleware too, which `_enter_attempt` applies for it.
-
-A child goes straight to the server, without an outbox entry, so the id of its result is its task ID.
 """
 
 import asyncio
@@ -374,10 +372,13 @@ def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, rep
         return isinstance(retry, int) and ctx.attempt < retry
 
 
-def _submission(
+def _child_submission(
     task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """A child with Django's default priority, 0, is submitted without one, and so inherits its parent's."""
+    """Return the submission of a workflow's child. It bypasses the outbox, so the id of its result is its task ID.
+
+    A child with Django's default priority, 0, is submitted without one, and so inherits its parent's.
+    """
     # Building a result converts the arguments as `enqueue()` does.
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
     submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)
@@ -392,6 +393,6 @@ def _within_tenant(task: DjangoTask, child: SubmitTask, parent_tags: Sequence[st
 
 
 # Importing this module adds Django tasks to the worker's generic functions.
-submission_of_child.register(compat.Task, _submission)
+submission_of_child.register(compat.Task, _child_submission)
 within_tenant.register(compat.Task, _within_tenant)
 result_of_child.register(compat.Task, lambda task, result: types_of(task).result(result))

@@ -6,8 +6,6 @@ can be canceled afterwards, and `is_refusal_reported` then prevents a second fol
 Failed entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored. It
 stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
 late. So this process remembers which recent entries it has handled.
-
-If an entry is older than the last recovery, its follow-up tasks get the time of that recovery as their restore token.
 """
 
 import hashlib
@@ -196,7 +194,11 @@ class FailedEntries:
 
 
 class RestoredEntries:
-    """It asks Orbit about the last recovery only once, so use a new instance for each batch."""
+    """Finds the entries whose refusal or cancel may have been handled before a restore from a backup.
+
+    If an entry is older than the last recovery, its follow-up tasks get the time of that recovery as their restore
+    token. An instance asks Orbit about the recovery only once, so use a new one for each batch.
+    """
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client

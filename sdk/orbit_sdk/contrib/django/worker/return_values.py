@@ -1,7 +1,7 @@
 """Converts what a Django task or one of its steps returns to the JSON value that Orbit stores.
 
-Only the id, task and backend of such a result are recorded, because its arguments may be sensitive and its state
-changes.
+A step can also return a result of `enqueue()`. Only its id, task and backend are recorded, because its arguments may be
+sensitive and its state changes.
 """
 
 import json

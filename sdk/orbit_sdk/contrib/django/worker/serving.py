@@ -225,7 +225,7 @@ class ProjectService:
 
 
 class BurstOutbox:
-    """Sends the outbox, and decides whether the command must still wait for it.
+    """Sends the outbox for `--burst`, and decides whether the command must still wait for it.
 
     An entry that Orbit keeps turning away gets one more try after the last task has ended, which may have made room.
     Commands must all be delivered, unless they wait for an entry that stays unsent.

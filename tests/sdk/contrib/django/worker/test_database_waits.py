@@ -23,7 +23,7 @@ def orbit(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
     monkeypatch.setattr(
         "orbit_sdk.contrib.django.worker.atomic.records.is_caused_by_outage", outages.is_caused_by_outage
     )
-    for module in ("tasks.database_waits", "contrib.django.atomic.records"):
+    for module in ("tasks.database_waits", "contrib.django.worker.atomic.records"):
         monkeypatch.setattr(f"orbit_sdk.{module}.borrowed_blocks", lambda alias: None)
     backends = {"memory": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
     with orbit_in_memory() as orbit, override_settings(TASKS=backends):

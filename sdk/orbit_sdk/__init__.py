@@ -69,7 +69,7 @@ lazy from orbit_sdk.models.events import AttemptLog, Event, EventPage
 lazy from orbit_sdk.models.halts import HaltedSequence
 lazy from orbit_sdk.models.operations import Operation, OperationEvent, Reconciliation
 lazy from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
-lazy from orbit_sdk.models.queues import Queue, QueueDepth, QueueKey, QueueStats, StartRate
+lazy from orbit_sdk.models.queues import ConnectedWorker, Queue, QueueDepth, QueueKey, QueueStats, StartRate
 lazy from orbit_sdk.models.run_now import RunNowResult
 lazy from orbit_sdk.models.tasks import (
     Accepted,
@@ -85,7 +85,6 @@ lazy from orbit_sdk.models.tasks import (
     Waiting,
 )
 lazy from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
-lazy from orbit_sdk.models.workers import ConnectedWorker
 lazy from orbit_sdk.states import (
     BatchStatus,
     Decision,

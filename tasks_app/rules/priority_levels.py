@@ -8,7 +8,7 @@ must still count as a repeat.
 from bisect import bisect_right
 from typing import Final
 
-from tasks_app.contract.call_digests import is_call
+from tasks_app.contract.idempotency_keys import is_call
 from tasks_app.limits import AGED_PRIORITY_MIN, STRICT_PRIORITY_MIN
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import Policy

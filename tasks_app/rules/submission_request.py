@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final, NamedTuple
 from msgspec.structs import asdict, replace
 
 from tasks_app import limits
-from tasks_app.contract import call_digests
+from tasks_app.contract import idempotency_keys
 from tasks_app.contract.declarations import (
     Fault,
     Message,
@@ -185,10 +185,10 @@ def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None
     members = parse_document(request.payload).members()
-    if not call_digests.is_call(members):
+    if not idempotency_keys.is_call(members):
         return None
     payload = {name: canonical(node).decode() for name, node in members.items()}
-    return call_digests.call_digest(_normalized(request, policy), payload)
+    return idempotency_keys.call_digest(_normalized(request, policy), payload)
 
 
 def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:

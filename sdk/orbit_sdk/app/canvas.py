@@ -20,7 +20,7 @@ from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import check_before_sending, in_thread, send
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.client.queue_names import look_up_queue
-from orbit_sdk.contract.call_digests import OPTIONS
+from orbit_sdk.contract.idempotency_keys import OPTIONS
 from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX, STEPS_MAX
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.encoding.values import marked, unmarked
@@ -28,11 +28,10 @@ from orbit_sdk.encoding.wire import check_key, without_none
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.tasks.calls import CallBuilder, Outgoing
+from orbit_sdk.tasks.calls import CallBuilder, Definition, Outgoing
+from orbit_sdk.tasks.keys import Tags
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.tasks.parameters import NO_PARAMETERS
-from orbit_sdk.tasks.repeated_calls import Definition
-from orbit_sdk.tasks.tags import Tags
 from orbit_sdk.worker.handling.flows import (
     FLOW_HANDLER,
     FLOW_VERSION,

@@ -13,7 +13,7 @@ from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follow_up_kwargs, signature_warning
-from orbit_sdk.tasks.tags import inherited
+from orbit_sdk.tasks.keys import inherited
 lazy from orbit_sdk.app.app import App
 lazy from orbit_sdk.client.blocking import OrbitClient
 

@@ -12,9 +12,8 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.calls import Outgoing, Tenants, submit_call, submit_calls
+from orbit_sdk.tasks.calls import Definition, Outgoing, Tenants, submit_call, submit_calls
 from orbit_sdk.tasks.named_schedules import ScheduleChange
-from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.project_parts import project_part

@@ -29,12 +29,11 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.call_types import CallTypes
-from orbit_sdk.tasks.calls import CallBuilder, Calls, Outgoing, Scope, for_each_call
+from orbit_sdk.tasks.calls import CallBuilder, Calls, Definition, Outgoing, Scope, for_each_call
 from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions, cleared_by
 from orbit_sdk.tasks.parameters import parameters_of
-from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import Context

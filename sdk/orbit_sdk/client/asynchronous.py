@@ -10,15 +10,14 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, Self, TypeVar
 
-from orbit_sdk.client import event_sockets, subscriptions
+from orbit_sdk.client import subscriptions
 from orbit_sdk.client.answers import Page
-from orbit_sdk.client.base import BaseClient
+from orbit_sdk.client.base import TOKEN_REFUSALS, BaseClient
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.discovered import Nodes
 from orbit_sdk.client.driven import adrive
 from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.restarts import RestartRetries
-from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.subscriptions import Pushed, Subscription
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
 from orbit_sdk.encoding.wire import Call, Request
@@ -150,7 +149,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
                 await asyncio.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> AsyncIterator[str | bytes]:
-        return event_sockets.async_frames(self._socket_credentials(), subscription, self.timeout)
+        return subscriptions.async_frames(self._socket_credentials(), subscription, self.timeout)
 
     submit_task = _awaitable(OrbitClient.submit_task)
     submit_task_until_known = _awaitable(OrbitClient.submit_task_until_known)

@@ -11,12 +11,11 @@ from typing import Self, TypeVar
 
 from orbit_sdk.client import subscriptions
 from orbit_sdk.client.answers import Page
-from orbit_sdk.client.base import BaseClient
+from orbit_sdk.client.base import TOKEN_REFUSALS, BaseClient
 from orbit_sdk.client.discovered import Nodes
 from orbit_sdk.client.driven import drive
 from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.restarts import RestartRetries
-from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.subscriptions import Pushed, Subscription
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.encoding.wire import Call, Request
@@ -114,6 +113,6 @@ class BlockingBase(BaseClient[Transport]):
                 time.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes]:
-        from orbit_sdk.client import event_sockets  # Few programs subscribe, and websockets is slow to import.
+        from orbit_sdk.client import subscriptions  # Few programs subscribe, and websockets is slow to import.
 
-        return event_sockets.frames(self._socket_credentials(), subscription, self.timeout)
+        return subscriptions.frames(self._socket_credentials(), subscription, self.timeout)

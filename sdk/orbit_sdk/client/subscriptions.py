@@ -1,21 +1,32 @@
-"""Keeps the state of an event subscription across connections. Both clients use it.
+"""Keeps the state of an event subscription across connections, and receives the frames of each. Both clients use it.
 
 `after="now"` becomes a fixed start, so that a listener misses nothing. An iterator sends no request until its first
 item is needed, and "now" would then be too late. The blocking client therefore asks for the start at once. The async
 client cannot, so it later converts its call's time to the server's.
 """
 
-from collections.abc import Callable, Sequence
+import asyncio
+import os
+import sys
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, timedelta
 from typing import Any
 from urllib.parse import urlencode
 
+from websockets.asyncio.client import connect as async_connect
+from websockets.exceptions import InvalidStatus, WebSocketException
+
 from orbit_sdk.client import answers, repeating
 from orbit_sdk.client.repeating import Script, until_answered
+from orbit_sdk.client.transport import proxy_errors, proxy_for
+from orbit_sdk.contract.version import USER_AGENT
+from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
+from orbit_sdk.encoding.redaction import HiddenFrames, Secret
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
-from orbit_sdk.encoding.wire import Call, query_of
+from orbit_sdk.encoding.wire import Call, Response, query_of
 from orbit_sdk.errors import ConnectionLost, OrbitError, UnverifiableResponse
 from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.operations import OperationEvent
@@ -25,6 +36,10 @@ type Pushed = Event | OperationEvent | QueueDepth
 _MODELS = {"task.event": Event, "operation.status": OperationEvent, "queue.depth": QueueDepth}
 
 NOW = "now"
+
+# The server sends a frame at least this often.
+HEARTBEAT_SECONDS = 10
+CLOSE_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -91,3 +106,65 @@ def time_before(page: EventPage, seconds: float) -> str:
     if page.read_at is None:
         return page.next_cursor
     return f"{page.read_at.astimezone(UTC) - timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%S.%f}Z"
+
+
+def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes]:
+    """`seconds` limits the handshake, and how late the server's heartbeat may be."""
+    from websockets.sync.client import connect  # Few processes need it.
+
+    with _translated_errors(credentials, subscription), ExitStack() as stack:
+        # The library's stack frames hold the token.
+        with HiddenFrames():
+            websocket = stack.enter_context(connect(**_options(credentials, subscription, seconds)))
+        pid = os.getpid()
+        try:
+            while True:
+                yield websocket.recv(HEARTBEAT_SECONDS + seconds)
+        finally:
+            # The connection's thread no longer runs at the interpreter's exit, or in a forked child.
+            if sys.is_finalizing() or os.getpid() != pid:
+                stack.pop_all()  # Skip the close, which would wait for that thread forever.
+
+
+async def async_frames(
+    credentials: Credentials, subscription: Subscription, seconds: float
+) -> AsyncGenerator[str | bytes]:
+    with _translated_errors(credentials, subscription):
+        with HiddenFrames():
+            websocket = await async_connect(**_options(credentials, subscription, seconds))
+        try:
+            while True:
+                async with asyncio.timeout(HEARTBEAT_SECONDS + seconds):
+                    frame = await websocket.recv()
+                yield frame
+        finally:
+            # Skip the closing handshake. If the caller has left its loop early, the event loop may end before the
+            # handshake could finish.
+            websocket.transport.abort()
+
+
+def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:
+    url = credentials.url
+    return {
+        "uri": url.replace("http", "ws", 1) + subscription.target(),
+        "additional_headers": {"Authorization": Secret(f"Bearer {credentials.token}")},
+        "user_agent_header": USER_AGENT,
+        "compression": None,
+        "open_timeout": seconds,
+        "close_timeout": CLOSE_SECONDS,
+        "proxy": proxy_for(url) if credentials.use_proxy else None,
+    }
+
+
+@contextmanager
+def _translated_errors(credentials: Credentials, subscription: Subscription) -> Iterator[None]:
+    try:
+        with proxy_errors(credentials.url):
+            yield
+    except (OSError, EOFError, WebSocketException) as error:
+        if isinstance(error, InvalidStatus):
+            headers = {name.lower(): value for name, value in error.response.headers.raw_items()}
+            refusal = Response(error.response.status_code, headers, bytes(error.response.body or b""))
+            # Reading the refusal as the response to an ordinary request raises the matching error.
+            subscription.probe().read(refusal, subscription.numbers)
+        raise ConnectionLost(f"no connection to /v1/events/connect: {str(error) or type(error).__name__}") from error

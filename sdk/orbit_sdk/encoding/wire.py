@@ -2,10 +2,13 @@
 
 An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`. A refusal with
 one of `_REASONS` suggests that the server is older than the SDK.
+
+The context travels in headers, so it is no part of the content that an idempotency key stands for.
 """
 
 import math
 import re
+import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -18,7 +21,6 @@ from orbit_sdk.contract.version import MIN_SERVER_VERSION
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.text_forms import format_instant
-from orbit_sdk.encoding.trace_context import trace_headers
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 
@@ -31,6 +33,8 @@ UPGRADE_ADVICE = f"if the server is older than {MIN_SERVER_VERSION}, upgrade the
 _REASONS = ("is not a known field", "is not a known parameter", "no such path", "min_server_version")
 
 _ADVICE = "use the base URL of Orbit's server, such as http://127.0.0.1:8080"
+
+_TRACEPARENT = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
 
 @dataclass(frozen=True)
@@ -253,3 +257,26 @@ def _explain_redirect(url: str, location: str) -> str:
     if (base.scheme, target.scheme) == ("http", "https") and base.hostname == target.hostname:
         return f"the URL redirects to HTTPS; use {origin}{base.path} as the server's URL"
     return f"the URL redirects to {origin}{target.path}; use a URL at which Orbit's server responds without a redirect"
+
+
+def current_traceparent() -> str | None:
+    if "opentelemetry.trace" not in sys.modules:
+        return None
+    from opentelemetry.trace import get_current_span
+
+    span = get_current_span().get_span_context()
+    return f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}" if span.is_valid else None
+
+
+def trace_headers(of_items: Sequence[str | None]) -> dict[str, str]:
+    """The headers for the current span and for a batch's items.
+
+    As the standard asks, an item's invalid context is ignored. It keeps its position, as an empty string.
+    """
+    headers = {}
+    if current := current_traceparent():
+        headers["traceparent"] = current
+    valid = [context if context and _TRACEPARENT.fullmatch(context) else "" for context in of_items]
+    if any(valid):
+        headers["Orbit-Item-Traceparents"] = ",".join(valid)
+    return headers

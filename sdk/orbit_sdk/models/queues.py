@@ -1,4 +1,4 @@
-"""Models of queues, their limits and their statistics."""
+"""Models of queues, their limits, their statistics and their workers."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -118,3 +118,28 @@ def rate_text(rate: StartRate | None) -> str | None:
         return None
     unit = next(unit for unit, unit_ms in _UNIT_MS.items() if rate.per_ms % unit_ms == 0)
     return f"{rate.starts}/{rate.per_ms // _UNIT_MS[unit]}{unit}"
+
+
+@dataclass(frozen=True)
+class WorkerHandler:
+    """A handler that a worker can run."""
+
+    handler: str
+    handler_version: str
+
+
+@dataclass(frozen=True)
+class ConnectedWorker(RawModel):
+    """An item of `list_workers()`."""
+
+    session_id: str
+    worker_name: str
+    node_id: str  #: The server that it is connected to
+    sdk: str
+    app_version: str  #: Empty if the worker reports none
+    queues: tuple[str, ...]  #: Their names, as far as they are in the credential's scope
+    handlers: tuple[WorkerHandler, ...]
+    capacity: int  #: Its number of slots
+    running: int  #: With prefetching, this can exceed `capacity`.
+    draining: bool
+    connected_at: datetime

@@ -1,4 +1,8 @@
-"""Builds and submits the calls of Django tasks, App tasks and flows, singly or in batches."""
+"""Builds and submits the calls of Django tasks, App tasks and flows, singly or in batches.
+
+The caller gets the earlier task if nothing that it chose differs. An earlier release may have encoded the call in
+another *form*, or a deploy may have changed the task's definition.
+"""
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -7,15 +11,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
-from orbit_sdk.contract.idempotency_keys import new_direct_key, new_outbox_key
+from orbit_sdk.contract.idempotency_keys import OPTIONS, is_call, new_direct_key, new_outbox_key
 from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
-from orbit_sdk.errors import Exhausted, IdempotencyConflict, InvalidRequest, OrbitError
+from orbit_sdk.encoding.typed_json import read
+from orbit_sdk.errors import Exhausted, IdempotencyConflict, InvalidArgument, InvalidRequest, OrbitError
 from orbit_sdk.models import workflow_calls
-from orbit_sdk.models.tasks import Accepted, SubmitTask
-from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
+from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters
-from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.client.queue_names import look_up_queue
 lazy from orbit_sdk.models.batches import BatchItem
@@ -25,6 +29,9 @@ if TYPE_CHECKING:
 
 Calls = Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
 _ITEM_BYTES = 4096  # more than an item needs besides its payload
+
+# Orbit reports a difference in either option of a sequence as `sequence_key`.
+_MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "sequence_key"}
 
 
 class Scope:
@@ -239,3 +246,52 @@ def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: Batc
                 raise
             backoff = jittered(refusals, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
             time.sleep(min(left, max(backoff, error.retry_after or 0.0)))
+
+
+class Definition(NamedTuple):
+    """Tells a change of a task's definition from a different call.
+
+    `overridden` names the options that the call has set itself. `other_forms` returns earlier releases' forms of it.
+    """
+
+    aliases: Sequence[str] = ()
+    overridden: Collection[str] = ()
+    other_forms: Callable[[str, SubmitTask], Sequence[SubmitTask]] = lambda key, task: ()
+
+    def explains(self, different: Iterable[str]) -> bool:
+        """Whether a changed definition can explain a difference in each of these members of a submission."""
+        set_by_call = {_MEMBERS.get(name, name) for name in self.overridden}
+        set_by_definition = set(OPTIONS) - set_by_call
+        return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
+
+
+def find_earlier_call(
+    client: OrbitClient, key: str, task: SubmitTask, definition: Definition, *, deadline: float
+) -> Accepted | None:
+    """After a conflict, return the task that has `key` if it is the same call.
+
+    The key is taken, so submitting the call in each form and under each name creates no task.
+    """
+    candidates = list(definition.other_forms(key, task))
+    if isinstance(task.payload, dict) and is_call(task.payload):
+        candidates += [replace(task, handler=name) for name in (task.handler, *definition.aliases)]
+    redefined = None
+    for candidate in candidates:
+        try:
+            return client.submit_task_until_known(key, candidate, deadline=deadline)
+        except InvalidArgument:  # This form has a priority that the namespace lacks.
+            continue
+        except IdempotencyConflict as conflict:
+            redefined = redefined or _redefined_task(conflict, definition)
+    return redefined
+
+
+def _redefined_task(conflict: IdempotencyConflict, definition: Definition) -> Accepted | None:
+    # Orbit lists the options that differ only if the rest of the call, such as name and arguments, is the same.
+    different = conflict.detail("different_options")
+    if different is None or not definition.explains(different):
+        return None
+    members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
+    # Every task has revision 1 when it is accepted.
+    receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
+    return Accepted(receipt, None, conflict.request_id or "")

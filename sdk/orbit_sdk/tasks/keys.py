@@ -1,25 +1,31 @@
-"""Derives a task's keys from the arguments of a call.
+"""Derives a task's keys and tags from the arguments of a call.
 
 With `unique=True`, the key is a digest of all arguments, so that equal calls share one task. Its format must never
 change: during a deploy, two versions of the SDK must give one call the same key.
 """
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, NamedTuple
 
+from orbit_sdk.contract.limits import TAGS_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, canonical, encode, invalid_value_path
-from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.names import checked_name, string_or_function
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.models.tasks import checked_tags
 from orbit_sdk.tasks.parameters import Parameters
 
 Check = Callable[[Any, str], str]  # takes a key and its name for error messages; returns the key or raises
 Arguments = tuple[Sequence[object], Mapping[str, object]]
+
+TagFunction = Callable[..., str | Iterable[str] | None]
+Tags = str | Collection[str] | TagFunction
+TagSources = tuple[str | TagFunction, ...]
 
 
 class KeyedCall(NamedTuple):
@@ -121,3 +127,36 @@ def _is_default(value: object, default: object) -> bool:
 
 def _digest(arguments: object) -> str:
     return f"args:{hashlib.sha256(canonical(arguments)).hexdigest()[:32]}"
+
+
+class _Inherited(str):
+    """A tag that a follow-up task takes from its cause, if its own tags leave room."""
+
+    __slots__ = ()
+
+
+def inherited(tags: Iterable[str]) -> list[str]:
+    return [_Inherited(tag) for tag in tags]
+
+
+def checked_sources(value: object, name: str) -> TagSources:
+    may_have_functions = callable(value) or isinstance(value, list | tuple)
+    if not may_have_functions:
+        return checked_tags(value, name)
+    listed = value if isinstance(value, list | tuple) else [value]
+    # Inherited tags do not count towards the limit.
+    checked_tags([source for source in listed if not callable(source) and not isinstance(source, _Inherited)], name)
+    return tuple(string_or_function(checked_name, source, name) for source in listed)
+
+
+def tags_of(sources: TagSources, call: KeyedCall) -> tuple[str, ...]:
+    given: list[str] = []
+    for source in sources:
+        if callable(source):
+            computed = call.value_of(source, "tags")
+            given += checked_tags(computed, "the tags function's result")
+        elif not isinstance(source, _Inherited):
+            given.append(source)
+    own = checked_tags(given)
+    inherited_tags = [str(source) for source in sources if isinstance(source, _Inherited) and source not in own]
+    return (*inherited_tags[: TAGS_MAX - len(own)], *own)

@@ -20,10 +20,9 @@ from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.follow_ups import can_take_calls
 from orbit_sdk.tasks.follow_ups import signature_of as task_signature  # leaves out the context parameter
-from orbit_sdk.tasks.keys import KeyedCall
+from orbit_sdk.tasks.keys import KeyedCall, Tags, TagSources, checked_sources, tags_of
 from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of, read_decorators
 from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_time_zone
-from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources, tags_of
 from orbit_sdk.worker.workflows.reconciling import AFTER_MS_MAX
 
 Duration = float | timedelta

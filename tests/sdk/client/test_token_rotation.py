@@ -19,7 +19,7 @@ from orbit_sdk import (
     RateLimited,
     Unauthenticated,
 )
-from orbit_sdk.client import rotation
+from orbit_sdk.client import base
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.encoding.wire import Request, Response
@@ -150,7 +150,7 @@ def test_the_token_of_another_namespace_is_never_sent(
 def test_a_long_poll_waits_only_for_the_rest_of_its_time(
     api: FakeApi, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, elapsed: float, wait_ms: str
 ) -> None:
-    monkeypatch.setattr(rotation, "time", SimpleNamespace(monotonic=lambda: elapsed if api.seen else 0.0))
+    monkeypatch.setattr(base, "time", SimpleNamespace(monotonic=lambda: elapsed if api.seen else 0.0))
     write_file(tmp_path, token="new")
 
     call("get_task", TASK, wait_ms=20_000, revision="1")

@@ -6,7 +6,7 @@ from typer import Argument, Option, Typer
 
 from orbit_sdk.cli.options import Cursor, Limit, Queue, normalized_id
 from orbit_sdk.cli.session import cell_text, session
-from orbit_sdk.models.workers import ConnectedWorker
+from orbit_sdk.models.queues import ConnectedWorker
 
 HANDLERS_SHOWN = 3
 _HEADERS = ("session", "name", "state", "running", "version", "queues", "handlers", "sdk")

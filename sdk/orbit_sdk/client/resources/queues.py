@@ -10,8 +10,7 @@ from orbit_sdk.client.blocking_base import BlockingBase
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.models.queues import Queue, QueueKey, QueueStats, StartRate
-from orbit_sdk.models.workers import ConnectedWorker
+from orbit_sdk.models.queues import ConnectedWorker, Queue, QueueKey, QueueStats, StartRate
 from orbit_sdk.states import RetryPriority, TaskState
 
 

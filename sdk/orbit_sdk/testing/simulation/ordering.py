@@ -5,9 +5,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.states import ENDS, TaskState
-from orbit_sdk.testing.simulation.new_tasks import debounce_group_of, unique_scope_of
 from orbit_sdk.testing.simulation.rows import TaskRow
-from orbit_sdk.testing.simulation.submissions import invalid
+from orbit_sdk.testing.simulation.submissions import debounce_group_of, invalid, unique_scope_of
 
 if TYPE_CHECKING:
     from orbit_sdk.testing.simulation.rows import TaskRow

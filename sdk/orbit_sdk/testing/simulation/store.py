@@ -13,8 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from orbit_sdk.contract import celery_calls, limits
-from orbit_sdk.contract.call_digests import different_options
-from orbit_sdk.contract.idempotency_keys import is_workflow_key
+from orbit_sdk.contract.idempotency_keys import different_options, is_workflow_key
 from orbit_sdk.contract.limits import EndingKind
 from orbit_sdk.contract.outbox.rows import Position
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
@@ -25,13 +24,19 @@ from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.testing.simulation import ordering, replays
-from orbit_sdk.testing.simulation.new_tasks import new_task, resubmission_of
 from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
 from orbit_sdk.testing.simulation.rows import QueueRow as QueueRow
 from orbit_sdk.testing.simulation.rows import TaskRow as TaskRow
 from orbit_sdk.testing.simulation.rows import as_json as as_json
 from orbit_sdk.testing.simulation.rows import erase_unneeded
-from orbit_sdk.testing.simulation.submissions import Refused, call_digest_of, digest_of, read_submission
+from orbit_sdk.testing.simulation.submissions import (
+    Refused,
+    call_digest_of,
+    digest_of,
+    new_task,
+    read_submission,
+    resubmission_of,
+)
 from orbit_sdk.worker.outcomes import Report
 
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}

@@ -1,24 +1,33 @@
-"""Validates submissions, fills in their defaults and computes their digests."""
+"""Checks a submission, and builds the row of its task."""
 
+import itertools
+import secrets
 from collections.abc import Mapping
+from datetime import datetime, timedelta
 from typing import Any
 
 from msgspec.structs import asdict
 
 from orbit_sdk.contract import limits
-from orbit_sdk.contract.call_digests import call_digest, is_call, is_derived
 from orbit_sdk.contract.declarations import between, value_faults
 from orbit_sdk.contract.decoding import Malformed, decode
+from orbit_sdk.contract.idempotency_keys import call_digest, is_call, is_derived
+from orbit_sdk.contract.limits import tags_of_child
+from orbit_sdk.contract.outbox.rows import remaining_wait_ms
 from orbit_sdk.contract.task_fields import CONTINUE, Retry, TaskRequest
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.text_forms import parse_instant
+from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.states import PRIORITY_RANGES, Policy
+from orbit_sdk.states import PRIORITY_RANGES, Policy, TaskState
+from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow
 
 ATTEMPTS_MAX = limits.RETRY_ATTEMPTS_MAX
 
 _STATUSES = {"INVALID_ARGUMENT": 400, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413, "QUEUE_FULL": 429, "UNAVAILABLE": 503}
+
+_TASK_NUMBERS = itertools.count(1)
 
 
 class Refused(Exception):
@@ -102,3 +111,104 @@ def integers(
             raise invalid(inside + name, f"must be {low} to {high}")
         checked_values[name] = int(value)
     return checked_values
+
+
+def new_task(
+    queue: QueueRow,
+    document: dict[str, Any],
+    submission: dict[str, Any],
+    *,
+    parent: TaskRow | None,
+    replaced: TaskRow | None,
+    in_outbox: timedelta,
+    default_priority: int,
+    now: datetime,
+) -> TaskRow:
+    """`replaced` is the waiting task of the same debounce group, and `in_outbox` the time that the call spent there."""
+    began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
+    debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
+    # A task that replaces one that was already due keeps the group's place in the queue.
+    not_before = now if replaced is None else min(now, replaced.available_at)
+    available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
+    deadline_at = _checked_deadline(submission, now - in_outbox, debounce_started_at)
+    # Even a delay that has passed in the outbox makes it SCHEDULED, so that a standing cancel of that state covers it.
+    is_scheduled = available_at > now or submission["delay_ms"]
+    parent_priority = None if parent is None else parent.priority
+    priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
+    return TaskRow(
+        task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
+        queue_id=queue.queue_id,
+        document=document,
+        retry=submission["retry"],
+        priority=next(priority for priority in priorities if priority is not None),
+        created_at=now,
+        updated_at=now,
+        available_at=available_at,
+        deadline_at=deadline_at,
+        max_attempts=submission["retry"]["max_attempts"],
+        parent_task_id=None if parent is None else parent.task_id,
+        state=TaskState.SCHEDULED if is_scheduled else TaskState.READY,
+        fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
+        debounce_started_at=debounce_started_at,
+        sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
+        tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
+        sequence_key=document.get("sequence_key"),
+        sequence_on_failure=submission["sequence_on_failure"],
+    )
+
+
+def _checked_deadline(
+    submission: dict[str, Any], called_at: datetime, debounce_started_at: datetime
+) -> datetime | None:
+    expires_in_ms = submission["expires_in_ms"]
+    if expires_in_ms is None:
+        return None
+    deadline_at = called_at + timedelta(milliseconds=expires_in_ms)
+    if deadline_at <= _due_at(submission, called_at, debounce_started_at):
+        raise invalid("expires_in_ms", "must end after the task is available")
+    return deadline_at
+
+
+def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
+    if submission["debounce"] is None:
+        return in_outbox
+    wait_ms = submission["debounce"]["wait_ms"]
+    outbox_ms = in_outbox // timedelta(milliseconds=1)
+    # Even a call that has spent its whole wait in the outbox has a short wait left.
+    left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
+    return timedelta(milliseconds=wait_ms - left_ms)
+
+
+def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at: datetime) -> datetime:
+    debounce = submission["debounce"]
+    if debounce is None:
+        return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
+    due_at = began_at + timedelta(milliseconds=debounce["wait_ms"])
+    if debounce["max_wait_ms"] is None:
+        return due_at
+    return min(due_at, debounce_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
+
+
+def resubmission_of(source: TaskRow) -> dict[str, Any]:
+    # A replay keeps any attempts that an operator's RETRY has added.
+    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
+    # The replay gets no deadline if an operator's RETRY has removed the original's.
+    if source.deadline_at is None:
+        left_out.add("expires_in_ms")
+    document = {name: value for name, value in source.document.items() if name not in left_out}
+    if source.retry["mode"] != "NEVER":
+        # The replay must not inherit the attempts that waits have added to `max_attempts`.
+        document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
+    inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
+    return {**document, **without_none(inherited), "replayed_from": source.task_id}
+
+
+def debounce_group_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    debounce = document.get("debounce")
+    return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
+
+
+def unique_scope_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    if "unique_key" not in document:
+        return None
+    return document["queue_id"], document["handler"], document["unique_key"]

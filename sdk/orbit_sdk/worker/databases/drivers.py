@@ -3,7 +3,7 @@
 from typing import Any
 
 from orbit_sdk.contract.driver_errors import code_of
-from orbit_sdk.worker.internals.pymysql import owner_of_descriptor
+from orbit_sdk.worker.internals.optional import owner_of_descriptor
 
 VENDORS = ("postgresql", "mysql")
 

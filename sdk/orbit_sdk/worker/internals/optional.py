@@ -1,22 +1,55 @@
-"""Selects the optional libraries to check. One that is installed but unused is neither imported nor reported."""
+"""The private names of the optional libraries: psycopg's pool, PyMySQL and Sentry's SDK.
+
+One that is installed but unused is neither imported nor reported.
+"""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any
 
-from orbit_sdk.worker.internals import psycopg_pool, pymysql, sentry
 from orbit_sdk.worker.internals.checking import Names
+
+_POOL_NAMES = (Names("psycopg_pool:ConnectionPool", ("_check",), lambda kind: kind(open=False, name="orbit-check")),)
+
+_PYMYSQL_NAMES = (Names("pymysql.connections:Connection", ("_sock",), lambda kind: kind(defer_connect=True)),)
+
+# Every supported version has these. One that lacks another hook does not send that kind of data either.
+_SENTRY_HOOKS = ("before_breadcrumb", "before_send")
+_SENTRY_NAMES = (
+    Names("sentry_sdk:get_client", ("is_active", "options"), lambda get_client: get_client()),
+    Names("sentry_sdk.consts:DEFAULT_OPTIONS", _SENTRY_HOOKS, lambda options: SimpleNamespace(**options)),
+)
 
 
 def names_in_use() -> Iterator[Names]:
     if sys.modules.get("sentry_sdk"):
-        yield from sentry.NAMES
+        yield from _SENTRY_NAMES
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return
     if sys.modules.get("pymysql"):
-        yield from pymysql.NAMES
+        yield from _PYMYSQL_NAMES
     # Django imports psycopg_pool only for its first connection, so the settings must show whether it is used. Other
     # backends also have an option `pool`, which is why psycopg must be loaded too.
     has_pool = any((database.get("OPTIONS") or {}).get("pool") for database in settings.DATABASES.values())
     if has_pool and sys.modules.get("psycopg"):
-        yield from psycopg_pool.NAMES
+        yield from _POOL_NAMES
+
+
+def health_check_of(pool: object) -> Callable[[Any], None] | None:
+    return getattr(pool, "_check", None)
+
+
+def replace_health_check(pool: Any, check: Callable[[Any], None]) -> None:
+    pool._check = check
+
+
+def owner_of_descriptor(session: object) -> Any:
+    """Return the object that has the `fileno()` of a driver's connection."""
+    return getattr(session, "_sock", session)
+
+
+def configured_hook(options: Mapping[str, Any], name: str) -> Any:
+    # Sentry 2 keeps some hooks under `_experiments`.
+    return options.get(name) or (options.get("_experiments") or {}).get(name)

@@ -12,8 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tasks_app.contract.call_digests import different_options, is_derived
-from tasks_app.contract.idempotency_keys import is_generated_key, is_workflow_key
+from tasks_app.contract.idempotency_keys import different_options, is_derived, is_generated_key, is_workflow_key
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query

@@ -18,9 +18,8 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models.tasks import Accepted
-from orbit_sdk.tasks.calls import Calls, Outgoing, Scope, for_each_call, submit_call, submit_calls
+from orbit_sdk.tasks.calls import Calls, Definition, Outgoing, Scope, for_each_call, submit_call, submit_calls
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 

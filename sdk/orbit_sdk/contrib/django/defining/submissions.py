@@ -23,10 +23,9 @@ from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_t
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Scope
+from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Definition, Scope, find_earlier_call
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
-from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 _checks_arguments = ContextVar("orbit_checks_arguments", default=True)

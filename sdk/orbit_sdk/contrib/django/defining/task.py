@@ -26,10 +26,10 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.tasks.calls import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
+from orbit_sdk.tasks.keys import TagSources
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.tags import TagSources
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 TEST_BACKEND_MODULES = frozenset(

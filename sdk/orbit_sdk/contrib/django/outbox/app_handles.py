@@ -23,11 +23,10 @@ from orbit_sdk.contrib.django.sharing.destinations import destination_of, main_b
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
 from orbit_sdk.states import TaskState
-from orbit_sdk.tasks.calls import Outgoing
+from orbit_sdk.tasks.calls import Definition, Outgoing
 from orbit_sdk.tasks.controls import Control
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
-from orbit_sdk.tasks.repeated_calls import Definition
 
 T = TypeVar("T")
 

@@ -22,12 +22,11 @@ from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_plac
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
-from orbit_sdk.encoding.trace_context import current_traceparent
+from orbit_sdk.encoding.wire import current_traceparent
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.calls import Outgoing, prefix_call_index
+from orbit_sdk.tasks.calls import Definition, Outgoing, prefix_call_index
 from orbit_sdk.tasks.named_schedules import ScheduleChange
-from orbit_sdk.tasks.repeated_calls import Definition
 
 ROWS_PER_STATEMENT = 1000
 STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.

@@ -19,8 +19,7 @@ from django.utils import timezone
 
 from orbit_sdk.client.repeating import poll_pauses
 from orbit_sdk.contract import limits
-from orbit_sdk.contract.call_digests import is_derived
-from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
+from orbit_sdk.contract.idempotency_keys import is_derived, is_workflow_key, new_outbox_key
 from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, CHECK_SECONDS_MIN, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox import erasures, old_rows
 from orbit_sdk.contract.outbox.erasures import ERASED, erased
@@ -42,13 +41,12 @@ from orbit_sdk.encoding.jsoncodec import (
     invalid_value_path,
 )
 from orbit_sdk.encoding.names import reference_of as reference_of
-from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
-from orbit_sdk.encoding.wire import check_key
+from orbit_sdk.encoding.wire import check_key, current_traceparent
 from orbit_sdk.errors import ApiError, InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy, RetryMode
-from orbit_sdk.tasks.repeated_calls import Definition
+from orbit_sdk.tasks.calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
 CANCELED_MESSAGE = "The task was canceled before it left the outbox."

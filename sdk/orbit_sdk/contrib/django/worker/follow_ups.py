@@ -35,7 +35,7 @@ from orbit_sdk.errors import ApplicationFull, ConfigError, QueueFull
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, OPTIONS, Cause, follow_up_kwargs
-from orbit_sdk.tasks.tags import inherited
+from orbit_sdk.tasks.keys import inherited
 
 IDLE_SECONDS = 1.0
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from orbit_sdk.worker.internals.sentry import configured_hook
+from orbit_sdk.worker.internals.optional import configured_hook
 from orbit_sdk.worker.reporting.masking.exceptions import exc_info_of, original_of
 from orbit_sdk.worker.reporting.masking.values import MASK, Mask, mask_for
 

@@ -113,6 +113,4 @@ class BlockingBase(BaseClient[Transport]):
                 time.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes]:
-        from orbit_sdk.client import subscriptions  # Few programs subscribe, and websockets is slow to import.
-
         return subscriptions.frames(self._socket_credentials(), subscription, self.timeout)

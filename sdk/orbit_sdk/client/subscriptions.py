@@ -15,8 +15,10 @@ from datetime import UTC, timedelta
 from typing import Any
 from urllib.parse import urlencode
 
-from websockets.asyncio.client import connect as async_connect
-from websockets.exceptions import InvalidStatus, WebSocketException
+# Few programs subscribe, and websockets is slow to import.
+lazy from websockets.asyncio.client import connect as async_connect
+lazy from websockets.exceptions import InvalidStatus, WebSocketException
+lazy from websockets.sync.client import connect
 
 from orbit_sdk.client import answers, repeating
 from orbit_sdk.client.repeating import Script, until_answered
@@ -110,8 +112,6 @@ def time_before(page: EventPage, seconds: float) -> str:
 
 def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes]:
     """`seconds` limits the handshake, and how late the server's heartbeat may be."""
-    from websockets.sync.client import connect  # Few processes need it.
-
     with _translated_errors(credentials, subscription), ExitStack() as stack:
         # The library's stack frames hold the token.
         with HiddenFrames():

@@ -4,7 +4,8 @@ A key's form tells the server how it can be repeated. A *direct* key, of a call 
 again. An *outbox* key is repeated only while its entry is pending. A *workflow* key is derived again in each attempt,
 and stands for the same call whatever the submission contains.
 
-A digest is a hash of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
+A *digest* tells whether two uses of a key differ only in options, after the first task has been deleted. It is a hash
+of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
 """
 
 import hashlib

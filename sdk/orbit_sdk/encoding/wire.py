@@ -3,7 +3,8 @@
 An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`. A refusal with
 one of `_REASONS` suggests that the server is older than the SDK.
 
-The context travels in headers, so it is no part of the content that an idempotency key stands for.
+A request carries the caller's W3C trace context, so that a task continues the trace that enqueued it. The context
+travels in headers, so it is no part of the content that an idempotency key stands for.
 """
 
 import math

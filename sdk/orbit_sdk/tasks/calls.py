@@ -1,7 +1,7 @@
 """Builds and submits the calls of Django tasks, App tasks and flows, singly or in batches.
 
-The caller gets the earlier task if nothing that it chose differs. An earlier release may have encoded the call in
-another *form*, or a deploy may have changed the task's definition.
+A call that is repeated with its idempotency key gets the earlier task if nothing that its caller chose differs. An
+earlier release may have encoded the call in another *form*, or a deploy may have changed the task's definition.
 """
 
 import time

@@ -1,5 +1,7 @@
 """Derives a task's keys and tags from the arguments of a call.
 
+The option `tags` lists *sources*, each of which is a tag or a function.
+
 With `unique=True`, the key is a digest of all arguments, so that equal calls share one task. Its format must never
 change: during a deploy, two versions of the SDK must give one call the same key.
 """

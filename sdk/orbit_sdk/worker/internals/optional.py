@@ -10,12 +10,15 @@ from typing import Any
 
 from orbit_sdk.worker.internals.checking import Names
 
+# The SDK replaces the pool's health check, to give it a time limit.
 _POOL_NAMES = (Names("psycopg_pool:ConnectionPool", ("_check",), lambda kind: kind(open=False, name="orbit-check")),)
 
+# Without this, Orbit cannot cut the driver's silent connections.
 _PYMYSQL_NAMES = (Names("pymysql.connections:Connection", ("_sock",), lambda kind: kind(defer_connect=True)),)
 
 # Every supported version has these. One that lacks another hook does not send that kind of data either.
 _SENTRY_HOOKS = ("before_breadcrumb", "before_send")
+# Without these, the arguments of sensitive tasks reach Sentry unmasked.
 _SENTRY_NAMES = (
     Names("sentry_sdk:get_client", ("is_active", "options"), lambda get_client: get_client()),
     Names("sentry_sdk.consts:DEFAULT_OPTIONS", _SENTRY_HOOKS, lambda options: SimpleNamespace(**options)),

@@ -6,8 +6,7 @@ from functools import reduce
 from typing import Final
 
 from django.utils.dates import MONTHS, WEEKDAYS
-from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import gettext, ngettext
 
 from tasks_app.contract.cron import standard_form
 
@@ -24,12 +23,12 @@ def in_words(expression: str) -> str:
     hour = _expand_hours(hour) if minute.isdecimal() else hour
     parts = _days(day, weekday)
     if month != "*":
-        parts.append(_("in %(months)s") % {"months": _named(month, _MONTH_NAMES, list(MONTHS.values()), first=1)})
+        parts.append(gettext("in %(months)s") % {"months": _named(month, _MONTH_NAMES, list(MONTHS.values()), first=1)})
     elif day == weekday == "*" and _are_times(minute, hour):
-        parts.append(_("every day"))
+        parts.append(gettext("every day"))
     time = _time(minute, hour)
     # Chinese puts the days before the time.
-    return _("%(time)s, %(days)s") % {"time": time, "days": _(", ").join(parts)} if parts else time
+    return gettext("%(time)s, %(days)s") % {"time": time, "days": gettext(", ").join(parts)} if parts else time
 
 
 def _days(day: str, weekday: str) -> list[str]:
@@ -41,25 +40,30 @@ def _days(day: str, weekday: str) -> list[str]:
 
 
 def _days_of_month(field: str) -> list[str]:
-    special = {"L": _("on the last day of the month"), "LW": _("on the last weekday (Monday to Friday) of the month")}
+    special = {
+        "L": gettext("on the last day of the month"),
+        "LW": gettext("on the last weekday (Monday to Friday) of the month"),
+    }
     terms = field.split(",")
-    plain = _(", ").join(term for term in terms if term not in special)
-    phrases = [_("on day %(days)s of the month") % {"days": plain}] if plain else []
+    plain = gettext(", ").join(term for term in terms if term not in special)
+    phrases = [gettext("on day %(days)s of the month") % {"days": plain}] if plain else []
     return phrases + [special[term] for term in terms if term in special]
 
 
 def _days_of_week(field: str) -> list[str]:
     terms = field.split(",")
     plain = ",".join(term for term in terms if not _NTH_WEEKDAY.fullmatch(term))
-    weekdays = _("weekdays (Monday to Friday)") if plain in ("1-5", "MON-FRI") else _named(plain, _DAY_NAMES, _DAYS)
-    phrases = [_("on %(weekdays)s") % {"weekdays": weekdays}] if plain else []
+    weekdays = (
+        gettext("weekdays (Monday to Friday)") if plain in ("1-5", "MON-FRI") else _named(plain, _DAY_NAMES, _DAYS)
+    )
+    phrases = [gettext("on %(weekdays)s") % {"weekdays": weekdays}] if plain else []
     nth_phrases = (
-        _("on the last %(weekday)s of the month"),
-        _("on the first %(weekday)s of the month"),
-        _("on the second %(weekday)s of the month"),
-        _("on the third %(weekday)s of the month"),
-        _("on the fourth %(weekday)s of the month"),
-        _("on the fifth %(weekday)s of the month"),
+        gettext("on the last %(weekday)s of the month"),
+        gettext("on the first %(weekday)s of the month"),
+        gettext("on the second %(weekday)s of the month"),
+        gettext("on the third %(weekday)s of the month"),
+        gettext("on the fourth %(weekday)s of the month"),
+        gettext("on the fifth %(weekday)s of the month"),
     )
     for nth in filter(None, map(_NTH_WEEKDAY.fullmatch, terms)):
         phrases.append(nth_phrases[int(nth[2] or 0)] % {"weekday": _named(nth[1], _DAY_NAMES, _DAYS)})
@@ -67,26 +71,30 @@ def _days_of_week(field: str) -> list[str]:
 
 
 def _either(phrases: Sequence[str]) -> str:
-    return reduce(lambda first, second: _("%(first)s or %(second)s") % {"first": first, "second": second}, phrases)
+    return reduce(
+        lambda first, second: gettext("%(first)s or %(second)s") % {"first": first, "second": second}, phrases
+    )
 
 
 def _time(minute: str, hour: str) -> str:
     if _are_times(minute, hour):
         times = [f"{int(listed):02}:{int(minute):02}" for listed in hour.split(",")]
-        return _("at %(times)s") % {"times": _(", ").join(times)}
+        return gettext("at %(times)s") % {"times": gettext(", ").join(times)}
     if hour == "*":
         if minute == "*":
-            return _("each minute")
+            return gettext("each minute")
         if (step := _step(minute)) is not None:
             return ngettext("every minute", "every %(step)s minutes", step) % {"step": step}
         if minute.isdecimal():
-            return _("every hour at minute %(minute)s") % {"minute": int(minute)}
+            return gettext("every hour at minute %(minute)s") % {"minute": int(minute)}
     if (step := _step(hour)) is not None and minute.isdecimal():
-        return _("every %(step)s hours at minute %(minute)s") % {"step": step, "minute": int(minute)}
-    minutes = _("each minute") if minute == "*" else _("at minutes %(minutes)s") % {"minutes": _joined(minute)}
+        return gettext("every %(step)s hours at minute %(minute)s") % {"step": step, "minute": int(minute)}
+    minutes = (
+        gettext("each minute") if minute == "*" else gettext("at minutes %(minutes)s") % {"minutes": _joined(minute)}
+    )
     if hour == "*":
         return minutes
-    return _("%(minutes)s of hours %(hours)s") % {"minutes": minutes, "hours": _joined(hour)}
+    return gettext("%(minutes)s of hours %(hours)s") % {"minutes": minutes, "hours": _joined(hour)}
 
 
 def _uneven_step_as_list(field: str, size: int) -> str:
@@ -132,11 +140,11 @@ def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: 
         if len(ends) > 2 or None in ends:
             return _joined(field)
         phrases.append(" – ".join(str(end) for end in ends))
-    return _(", ").join(phrases)
+    return gettext(", ").join(phrases)
 
 
 def _joined(field: str) -> str:
-    return _(", ").join(field.split(","))
+    return gettext(", ").join(field.split(","))
 
 
 def _step(field: str) -> int | None:

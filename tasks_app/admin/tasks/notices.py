@@ -4,7 +4,7 @@ import json
 from datetime import datetime
 from typing import NamedTuple
 
-from django.utils.translation import gettext as _
+from django.utils.translation import gettext
 
 from tasks_app.admin.task_actions.available import is_dead_letter
 from tasks_app.admin.tasks.task_summary import task_address
@@ -65,14 +65,16 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
         return None
     is_active = is_being_checked(task_id)
     if is_active:
-        status = _("Orbit is asking a worker whether the work was done. No action is needed yet.")
+        status = gettext("Orbit is asking a worker whether the work was done. No action is needed yet.")
     elif inquiry.due_at is None:
-        status = _("Orbit has stopped checking this task and will not restart it automatically.")
+        status = gettext("Orbit has stopped checking this task and will not restart it automatically.")
     else:
-        status = _("No worker is available to check the outcome. Start a worker for this task, or choose Resolve.")
+        status = gettext(
+            "No worker is available to check the outcome. Start a worker for this task, or choose Resolve."
+        )
     answer = None
     if inquiry.finding == Finding.UNDECIDED:
-        answer = _("The worker could not tell.")
+        answer = gettext("The worker could not tell.")
     elif inquiry.finding == Finding.NOT_DONE:  # With `due_at`, Orbit will ask again.
-        answer = _("Not done, but the request could still arrive.") if inquiry.due_at else _("Not done.")
+        answer = gettext("Not done, but the request could still arrive.") if inquiry.due_at else gettext("Not done.")
     return InquiryNotice(is_active, status, answer, inquiry.answered_at, inquiry.message if may_read else None)

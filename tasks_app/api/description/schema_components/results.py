@@ -12,7 +12,7 @@ from tasks_app.api.description.schema_components.common import (
 )
 from tasks_app.domain.plans.definitions import Definition
 from tasks_app.domain.plans.plans import BlockReason
-from tasks_app.domain.queries.wait_reasons import Reason
+from tasks_app.domain.queries import wait_reasons
 from tasks_app.states import FINAL_STATES, TaskState
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -29,7 +29,7 @@ from tasks_app.wire.json_schema import (
 )
 
 _WAITING: Final[Mapping[str, Schema]] = {
-    "reason": one_of(reason.value for reason in Reason),
+    "reason": one_of(reason.value for reason in wait_reasons.Reason),
     "detail": described(
         OBJECT,
         (

@@ -8,8 +8,17 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app import limits
-from lifecycle_app.states import DELETING, HAS_TASK, NOT_CERTAIN, AckResult, IntentState, StorageProtocol
-from lifecycle_app.statuses import RELEASED, TEXTS, DisplayStatus
+from lifecycle_app.states import (
+    DELETING,
+    HAS_TASK,
+    NOT_CERTAIN,
+    RELEASED,
+    TEXTS,
+    AckResult,
+    DisplayStatus,
+    IntentState,
+    StorageProtocol,
+)
 from tasks_app.databases.index_hints import Opaque
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField, Reference
 from tasks_app.models import Credential, Namespace

@@ -4,8 +4,7 @@ from enum import IntEnum, StrEnum
 from typing import Final
 
 from lifecycle_app.limits import GID_MAX, GID_MIN
-from lifecycle_app.states import IntentState
-from lifecycle_app.statuses import RELEASED, DisplayStatus
+from lifecycle_app.states import RELEASED, DisplayStatus, IntentState
 from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.api.requests.cursors import AFTER_DESCRIPTION
 from tasks_app.wire import asyncapi

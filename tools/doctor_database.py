@@ -10,8 +10,8 @@ from django.conf import settings
 from django.db import DatabaseError, connection
 from django.db.migrations.executor import MigrationExecutor
 
-from tasks_app.databases.assertions import server_faults
 from tasks_app.databases.backend import backend_of
+from tasks_app.databases.upkeep import server_faults
 from tools.doctor import Findings
 
 SKEW_SECONDS_MAX = 1.0

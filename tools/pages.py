@@ -91,7 +91,7 @@ def _errors() -> str:
 
 def _cluster_metrics() -> str:
     """Lists the gauges of an empty snapshot. They are built for each scrape, and are in no registry."""
-    from tasks_app.api import metrics
+    from tasks_app.api.views import service_views
     from tasks_app.domain.upkeep.observation import Observation
 
     empty = Observation(
@@ -99,7 +99,7 @@ def _cluster_metrics() -> str:
         drift_after="", left_out=0, cut=0, check_at=0, check_faults=0,
     )  # fmt: skip
     with mock.patch("tasks_app.domain.upkeep.observation.latest", return_value=empty):
-        gauges = list(metrics.ObservationCollector().collect())
+        gauges = list(service_views.ObservationCollector().collect())
     rows = [[f"`{gauge.name}`", _labels(gauge), gauge.documentation] for gauge in gauges]
     return table(["Metric", "Labels", "Meaning"], rows)
 

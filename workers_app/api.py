@@ -10,7 +10,7 @@ from rest_framework.request import Request
 
 import tasks_app.api.urls  # noqa: F401 - registers the converter `segment`
 from tasks_app.api.description.openapi import CURSOR, LIMIT, QUEUE_FILTER, Parameter, Returns, add_components, operation
-from tasks_app.api.description.schema_components.common import COUNT
+from tasks_app.api.description.schema_components import COUNT
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.contract.declarations import Message, Omittable, length
 from tasks_app.instants import format_rfc3339, from_datetime

@@ -13,7 +13,7 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.queries.wait_reasons import Worker
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSummary, Tenants, filter_by_tenants
-from tasks_app.domain.reports.ready_groups import ready_groups
+from tasks_app.domain.reports.statistics import ready_groups
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND, from_datetime

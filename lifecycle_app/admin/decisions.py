@@ -11,8 +11,7 @@ from lifecycle_app.domain.deletion import retry_as_operator
 from lifecycle_app.domain.reconciliation import Right, Verdict, reconcile_as_operator
 from lifecycle_app.evidence import Kind, entries_of
 from lifecycle_app.models import OperationIntent
-from lifecycle_app.states import DECISIONS, Decision, IntentState
-from lifecycle_app.statuses import DISPLAY_STATUSES, DisplayStatus, NodeStatus
+from lifecycle_app.states import DECISIONS, DISPLAY_STATUSES, Decision, DisplayStatus, IntentState, NodeStatus
 from lifecycle_app.upstream import configured_upstream
 from tasks_app.admin.display.columns import exact_time
 from tasks_app.admin.display.json_viewer import HIDDEN

@@ -16,8 +16,7 @@ from lifecycle_app.domain.upkeep import unknown_intents
 from lifecycle_app.evidence import entries_of, may_have_lost_entries
 from lifecycle_app.limits import EVIDENCE_LOOKUPS_MAX, EVIDENCE_REPORTS_MAX
 from lifecycle_app.models import OperationIntent, StorageNode
-from lifecycle_app.states import IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import DisplayStatus, IntentState
 from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import offline_storage_nodes
-from lifecycle_app.statuses import TEXTS
+from lifecycle_app.states import TEXTS
 from tasks_app.admin.access import NO_TENANT
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index

@@ -23,8 +23,7 @@ from lifecycle_app.domain.ownership import Owner, in_flight
 from lifecycle_app.domain.transitions import DATABASE_ERRORS, OBJECT_TYPE, AuditContext
 from lifecycle_app.limits import SUBMIT_DELAY_SECONDS_MAX
 from lifecycle_app.models import LifecycleTask, OperationIntent
-from lifecycle_app.states import CALL_MAY_BE_OPEN, IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import CALL_MAY_BE_OPEN, DisplayStatus, IntentState
 from lifecycle_app.telemetry import logger
 from lifecycle_app.upstream import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal, upstream_limiter
 from tasks_app import ids

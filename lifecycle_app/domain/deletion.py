@@ -8,8 +8,7 @@ from lifecycle_app.domain.operations import ABSENT
 from lifecycle_app.domain.reconciliation import Right
 from lifecycle_app.domain.transitions import AuditContext
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, StorageNode
-from lifecycle_app.states import NOT_CERTAIN, IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import NOT_CERTAIN, DisplayStatus, IntentState
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction

@@ -17,8 +17,7 @@ from lifecycle_app.domain.storage_nodes import Connected, with_connected
 from lifecycle_app.limits import DELIVERY_BATCH
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, StorageNode
 from lifecycle_app.node_protocol.messages import Command
-from lifecycle_app.states import COMMANDS, CommandAction, StorageProtocol
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import COMMANDS, CommandAction, DisplayStatus, StorageProtocol
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import Opaque
 from tasks_app.databases.transactions import Tx, run_transaction

@@ -19,8 +19,7 @@ from lifecycle_app.domain import delivery, transitions
 from lifecycle_app.domain.operations import ABSENT
 from lifecycle_app.domain.transitions import OBJECT_TYPE, AuditContext
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
-from lifecycle_app.states import DECISIONS, Decision, IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import DECISIONS, Decision, DisplayStatus, IntentState
 from lifecycle_app.upstream import LookupResult, Upstream
 from tasks_app import ids
 from tasks_app.databases import crash_points

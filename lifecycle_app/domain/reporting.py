@@ -18,8 +18,7 @@ from lifecycle_app.domain.transitions import DATABASE_ERRORS, AuditContext, Repo
 from lifecycle_app.limits import batches
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, ReportReceipt, StorageNode
 from lifecycle_app.node_protocol.messages import ReportedTask, TaskReport
-from lifecycle_app.states import NOT_CERTAIN, AckResult, IntentState
-from lifecycle_app.statuses import DISPLAY_STATUSES, DisplayStatus, NodeStatus
+from lifecycle_app.states import DISPLAY_STATUSES, NOT_CERTAIN, AckResult, DisplayStatus, IntentState, NodeStatus
 from lifecycle_app.telemetry import logger
 from tasks_app import ids
 from tasks_app.databases import crash_points

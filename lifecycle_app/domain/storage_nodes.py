@@ -14,8 +14,7 @@ from lifecycle_app.limits import (
     STALE_CONNECTION_SECONDS,
 )
 from lifecycle_app.models import LifecycleTask, StorageNode
-from lifecycle_app.states import StorageProtocol
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import DisplayStatus, StorageProtocol
 from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, reading, run_transaction

@@ -18,8 +18,7 @@ from lifecycle_app.domain import metering, notifications
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import batches
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
-from lifecycle_app.states import NOT_CERTAIN, TRANSITIONS, IntentState
-from lifecycle_app.statuses import RELEASED, DisplayStatus
+from lifecycle_app.states import NOT_CERTAIN, RELEASED, TRANSITIONS, DisplayStatus, IntentState
 from tasks_app import ids
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
 from tasks_app.domain import audit

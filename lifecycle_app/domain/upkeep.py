@@ -24,8 +24,7 @@ from lifecycle_app.models import (
     UsageEntry,
     WeeklyUsage,
 )
-from lifecycle_app.states import HAS_TASK, NOT_CERTAIN, IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import HAS_TASK, NOT_CERTAIN, DisplayStatus, IntentState
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import retention

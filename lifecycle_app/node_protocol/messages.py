@@ -20,8 +20,7 @@ from typing import Any, NamedTuple
 
 from lifecycle_app import limits
 from lifecycle_app.limits import FRAME_BYTES_MAX, FRAME_HEADER_BYTES
-from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
-from lifecycle_app.statuses import NodeStatus
+from lifecycle_app.states import AckResult, CommandAction, NodeStatus, StorageProtocol
 from tasks_app.contract.declarations import printable_fault
 from tasks_app.errors import InvalidArgument
 from tasks_app.wire.strict_json import JsonNode, parse_document, parse_leniently, storable

@@ -9,8 +9,7 @@ from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages as codec
 from lifecycle_app.node_protocol.messages import FrameType
 from lifecycle_app.node_protocol.session import CloseReason
-from lifecycle_app.states import AckResult, CommandAction
-from lifecycle_app.statuses import DISPLAY_STATUSES, TEXTS, NodeStatus
+from lifecycle_app.states import DISPLAY_STATUSES, TEXTS, AckResult, CommandAction, NodeStatus
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import STRING, Schema, exact_object, integer, open_object, ref, text
 

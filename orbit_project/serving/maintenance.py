@@ -19,8 +19,8 @@ from django.conf import settings
 from django.db import connections
 
 from tasks_app.databases.bookmarks import bookmarks
-from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.databases.upkeep import StatisticsRefresh
 from tasks_app.domain.alerts.sending import Alerts, next_alert_sql
 from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.core.sweeps.sweeps import Sweeper
@@ -33,8 +33,7 @@ from tasks_app.domain.retention import Retention
 from tasks_app.domain.sequences.sequences import recheck_expected
 from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
-from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
-from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
 from tasks_app.domain.upkeep.rechecks import RECHECK_BATCH, recheck_resource_keys, recheck_sequences
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.domain.workflows.children import ParentWaker

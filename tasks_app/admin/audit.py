@@ -1,19 +1,23 @@
 """Admin pages of the audit log, with search and export."""
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
+from django.apps import apps
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
-from django.db.models import Q, QuerySet
+from django.db.models import F, Q, QuerySet
+from django.db.models.functions import Coalesce
 from django.http import Http404, HttpRequest, StreamingHttpResponse
 from django.utils.html import format_html
+from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.display import audit_references, columns
+from tasks_app.admin.display import columns
 from tasks_app.admin.display.columns import clipped
 from tasks_app.admin.display.json_viewer import with_member_hidden
 from tasks_app.admin.forms.actions import operator_of_request
@@ -24,6 +28,23 @@ from tasks_app.domain.operators.rights import Right
 from tasks_app.models import ActorKind, AuditEntry
 
 EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fields)
+
+_TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
+    "application": ("tasks_app.Application", "name"),
+    "bulk": ("tasks_app.BulkOperation", "bulk_id"),
+    "credential": ("tasks_app.Credential", "name"),
+    "handler": ("tasks_app.Handler", "handler"),
+    "namespace": ("tasks_app.Namespace", "name"),
+    # Deleting a plan frees its name, which is then kept in `deleted_name`.
+    "plan": ("tasks_app.Plan", Coalesce("deleted_name", "name")),
+    "queue": ("tasks_app.Queue", "name"),
+    "task": ("tasks_app.Task", "handler__handler"),
+    "webhook": ("tasks_app.Webhook", "name"),
+    "worker_session": ("workers_app.WorkerSession", "worker_name"),
+}
+_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}
+
+Reference = tuple[str, str]  # object type, ID
 
 
 class ActorKindFilter(admin.SimpleListFilter):
@@ -63,7 +84,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
         entries = change_list.result_list
         objects = {(entry.object_type, entry.object_id) for entry in entries}
         objects |= {("credential", entry.actor) for entry in entries if entry.actor_kind == ActorKind.CREDENTIAL}
-        links = audit_references.links(request, objects)
+        links = reference_links(request, objects)
         for entry in entries:
             entry.object_link = links.get((entry.object_type, entry.object_id))
             is_credential = entry.actor_kind == ActorKind.CREDENTIAL
@@ -81,7 +102,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     @admin.display(description=_("Object"))
     def shown_object(self, entry: Any) -> str:
         name = entry.object_link or clipped(entry.object_id)
-        kind = audit_references.type_label(entry.object_type)
+        kind = type_label(entry.object_type)
         return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace and entry.shows_namespace else kind)
 
     @admin.display(description=_("Actor"))
@@ -91,7 +112,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
         """Also matches an object's name, and the actor or action of the entries that the index of actor kinds finds."""
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
-        return [*super().indexed_conditions(request, term), by_people, *audit_references.about_named(request, term)]
+        return [*super().indexed_conditions(request, term), by_people, *about_named(request, term)]
 
     def routes(self) -> list[Route]:
         return [("export/<slug:form>/", require_GET(self.export_view), "tasks_app_auditentry_export")]
@@ -112,3 +133,43 @@ def _with_caption(name: str, caption: str) -> str:
     return format_html(
         '<div class="orbit-lines">{}<span class="orbit-line-more">{}</span></div>', name, clipped(caption)
     )
+
+
+def reference_links(request: HttpRequest, references: Iterable[Reference]) -> dict[Reference, str]:
+    ids_by_type = defaultdict(set)
+    for object_type, object_id in references:
+        ids_by_type[object_type].add(object_id)
+    found: dict[Reference, str] = {}
+    for object_type in ids_by_type.keys() & _TYPES.keys():
+        model_name, name_lookup = _TYPES[object_type]
+        page: Any = admin.site.get_model_admin(apps.get_model(model_name))
+        if not page.has_view_permission(request):
+            continue
+        # The model admin's queryset has only the rows of the user's tenants.
+        rows = page.get_queryset(request).filter(pk__in=ids_by_type[object_type]).order_by()
+        for pk, name in rows.values_list("pk", name_lookup):
+            address = page.address("change", pk)
+            found[object_type, str(pk)] = format_html(
+                '<a class="orbit-link" href="{}">{}</a>', address, clipped(name or pk)
+            )
+    return found
+
+
+def about_named(request: HttpRequest, name: str) -> list[Q]:
+    """Matches the entries about objects with this name. Large tables, such as that of tasks, are not read."""
+    conditions = []
+    for object_type in _TYPES.keys() - {"bulk", "task", "worker_session"}:
+        model_name, name_lookup = _TYPES[object_type]
+        page: Any = admin.site.get_model_admin(apps.get_model(model_name))
+        if page.has_view_permission(request):
+            shown = F(name_lookup) if isinstance(name_lookup, str) else name_lookup
+            rows = page.get_queryset(request).alias(shown=shown).filter(shown=name)
+            if ids := [str(pk) for pk in rows.order_by().values_list("pk", flat=True)]:
+                conditions.append(Q(object_type=object_type, object_id__in=ids))
+    return conditions
+
+
+def type_label(object_type: str) -> str:
+    if object_type not in _TYPES:
+        return str(_OTHER_TYPES.get(object_type, capfirst(object_type)))
+    return str(capfirst(apps.get_model(_TYPES[object_type][0])._meta.verbose_name))

@@ -1,4 +1,9 @@
-"""The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table."""
+"""The base classes of Orbit's model admins. Their pages are read-only and never count the rows of a large table.
+
+Its pages are read-only and never count the rows of a large table.
+
+Their form is a `CreateForm`, and their target is None.
+"""
 
 import base64
 import json
@@ -27,7 +32,7 @@ from tasks_app.admin.display import error_messages
 from tasks_app.admin.display.columns import EMPTY, keep_last_day_in_utc
 from tasks_app.admin.display.json_viewer import with_member_hidden
 from tasks_app.admin.display.labels import apply_labels
-from tasks_app.admin.forms import stale_forms
+from tasks_app.admin.forms import actions
 from tasks_app.admin.forms.actions import (
     LIST_FILTERS,
     ActionForm,
@@ -310,7 +315,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def _fresh_form(self, request: HttpRequest, action: AdminAction, target: Any) -> ActionForm:
         form = self.build_form(request, action, initial={"seen": action.seen(target)}, target=target)
-        form.initial["shown"] = stale_forms.shown_values(form)
+        form.initial["shown"] = actions.shown_values(form)
         return form
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
@@ -347,10 +352,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
         messages.warning(request, action.stale_message(form.cleaned_data["seen"], current))
         fresh = self._fresh_form(request, action, current)
-        merged = self.build_form(
-            request, action, initial={**fresh.initial, **stale_forms.edits_in(form)}, target=current
-        )
-        stale_forms.mark_conflicts(merged, stale=form, current=fresh)
+        merged = self.build_form(request, action, initial={**fresh.initial, **actions.edits_in(form)}, target=current)
+        actions.mark_conflicts(merged, stale=form, current=fresh)
         return self._action_page(request, action, merged)
 
     def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
@@ -364,3 +367,57 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             **self.panel(target, operator_of_request(request)),
         }
         return self.render(request, action.template, action.title, action=action, form=form, **context)
+
+
+class CreateForm(ActionForm):
+    """Sets `request` before `prepare()` runs, so that a subclass can offer only the operator's own tenants."""
+
+    def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
+        self.request = request
+        super().__init__(*args, target=None, **kwargs)
+
+
+class CreatingAdmin(OrbitModelAdmin):
+    create_actions: ClassVar[Sequence[AdminAction]] = ()
+
+    def routes(self) -> list[Any]:
+        name = f"{self.opts.app_label}_{self.opts.model_name}_create"
+        return [*super().routes(), ("do/<slug:action>/", self.create_view, name)]
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        operator = operator_of_request(request)
+        allowed = [action for action in self.create_actions if action.is_allowed_for(operator)]
+        buttons = [(action, self.address("create", action.name)) for action in allowed]
+        return super().changelist_view(request, {**(extra_context or {}), "create_buttons": buttons})
+
+    def create_view(self, request: HttpRequest, action: str) -> HttpResponse:
+        admin_action = next((candidate for candidate in self.create_actions if candidate.name == action), None)
+        if admin_action is None:
+            raise Http404
+        self.authorize(request)
+        if not admin_action.is_allowed_for(operator_of_request(request)):
+            raise PermissionDenied
+        form_class: Any = admin_action.form
+        if request.method == "POST":
+            form = form_class(request.POST, request=request)
+        else:
+            # A link can prefill the form, but must not set its idempotency `key` or `seen`.
+            initial = {name: value for name, value in request.GET.items() if name not in ("key", "seen")}
+            form = form_class(initial=initial, request=request)
+        if form.is_valid() and "preview" not in request.POST:
+            return self._create(request, admin_action, form)
+        return self._create_page(request, admin_action, form)
+
+    def _create(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
+        try:
+            outcome = action.run(operator_of_request(request), None, form.cleaned_data)
+        except DomainPermissionDenied as error:
+            raise PermissionDenied from error
+        except OrbitError as error:
+            form.add_domain_error(error)
+            return self._create_page(request, action, form)
+        return self.report(request, action, outcome, outcome.address or self.address("changelist"))
+
+    def _create_page(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
+        back = self.address("changelist")
+        return self.render(request, action.template, action.title, action=action, form=form, fits=True, back=back)

@@ -23,6 +23,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
+from functools import wraps
 from typing import Any, Final, TypeVar
 
 from django.conf import settings
@@ -41,13 +42,13 @@ from tasks_app.api.responses import envelope
 from tasks_app.api.responses.envelope import JSON, refuse
 from tasks_app.contract.declarations import Message
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.records import references
 from tasks_app.domain.tenants import credentials, queues
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import RateLimited, Unauthenticated
+from tasks_app.errors import IdempotencyConflict, NotFound, RateLimited, Unauthenticated
 from tasks_app.models import ActorKind
 from tasks_app.rules.submission_request import check_idempotency_key
-from tasks_app.wire.json_fields import read_message
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonNode, parse_document, read_message
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -285,3 +286,27 @@ class AuthFailures:
 @functools.cache
 def failures() -> AuthFailures:
     return AuthFailures(per_minute=settings.ORBIT.auth_failures_per_minute, clock=time.monotonic)
+
+
+def accepts_reference[View: Endpoint](
+    method: Callable[[View, Request, str], HttpResponse],
+) -> Callable[..., HttpResponse]:
+    """Runs the method again with the task's ID if it was refused because `task_id` is a reference.
+
+    The two look alike, and trying the ID first spares most requests the lookup.
+    """
+
+    @wraps(method)
+    def with_reference(view: View, request: Request, task_id: str) -> HttpResponse:
+        try:
+            return method(view, request, task_id)
+        except NotFound, IdempotencyConflict:
+            # A repeated signal or replay that names the task by its reference causes a conflict instead of NotFound,
+            # because the idempotency record of the first request has the task's own ID.
+            found = references.resolve(view.principal.namespace_id, task_id)
+            if found is None:
+                raise
+        view.resolved = {"reference": task_id, "task_id": found}
+        return method(view, request, found)
+
+    return with_reference

@@ -1,6 +1,9 @@
 """The places where the SQL of the database engines differs, and builders for statements that they share.
 
 Most members return a fragment of SQL. `key` names one or more key columns. A *hint* here names the index to use.
+
+Nearly all of Orbit's values are NULL, integers, ids and names of states. The others remain parameters. A query is left
+alone unless its parameters are a list, and each of its `%` signs is the placeholder of one.
 """
 
 from abc import ABC, abstractmethod
@@ -14,6 +17,8 @@ Rows = Sequence[Sequence[Any]]
 
 # Maps an index that only PostgreSQL has to the index that serves the same queries on the other engines.
 SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
+
+type Parameters = Sequence[object] | Mapping[str, object] | None
 
 
 class Dialect(ABC):
@@ -233,3 +238,25 @@ def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tupl
     if values.count(values[0]) == len(values):
         return "%s", [values[0]]
     return case_by_id(key, list(zip(row_ids, values, strict=True)))
+
+
+def with_plain_values(query: str, args: Parameters) -> tuple[str, Parameters]:
+    if type(args) is not list:
+        return query, args
+    each_percent_is_a_placeholder = query.count("%") == query.count("%s") == len(args)
+    if not each_percent_is_a_placeholder:
+        return query, args
+    substitutions: list[object] = []
+    for_driver = []
+    for value in args:
+        # A negative number is left to the driver: after a minus in the query, it would form `--`, an SQL comment.
+        if type(value) is int and value >= 0:
+            substitutions.append(value)
+        elif value is None:
+            substitutions.append("NULL")
+        elif type(value) is str and value.isascii() and value.encode().isalnum():
+            substitutions.append(f"'{value}'")
+        else:
+            substitutions.append("%s")
+            for_driver.append(value)
+    return query % tuple(substitutions), for_driver or None

@@ -12,7 +12,7 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import count_parts
-from tasks_app.domain.plans import plans, sources
+from tasks_app.domain.plans import plans, syncing
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -54,7 +54,9 @@ def delete_plan(
 
 
 def _is_declared_by_running_worker(tx: Tx, plan: Plan) -> bool:
-    return plan.source is not None and not plan.removed and sources.is_running(tx, plan.namespace_id, plan.source)
+    return (
+        plan.source is not None and not plan.removed and syncing.has_running_worker(tx, plan.namespace_id, plan.source)
+    )
 
 
 def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: str | None = None) -> Queue:

@@ -60,8 +60,7 @@ from tasks_app.models import Task
 from tasks_app.rules.submission_request import check_idempotency_key, digest
 from tasks_app.states import Action
 from tasks_app.wire.headers import read_traceparent
-from tasks_app.wire.json_fields import read_message
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonNode, parse_document, read_message
 
 BODY_DEPTH_MAX: Final = limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS
 _Number = Annotated[int, between(0, 10**18)]  # a position or a time, whose sums must fit into 64 bits

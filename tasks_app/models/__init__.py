@@ -5,10 +5,11 @@ foreign key without a database constraint.
 """
 
 from tasks_app.models.bulk import BulkOperation, BulkVerb, StandingCancel
-from tasks_app.models.fairness import FairnessKey, KeyBacklog
 from tasks_app.models.keys import (
     Burst,
+    FairnessKey,
     JoinedCall,
+    KeyBacklog,
     Merge,
     MergedCall,
     SchedulePosition,
@@ -25,17 +26,19 @@ from tasks_app.models.records import (
     ActorKind,
     AuditEntry,
     AuditPosition,
+    Descendant,
+    Erasure,
     Event,
     EventHead,
     FeedEntryKind,
     FeedPruning,
     IdempotencyRecord,
     Operation,
+    PrunedChildren,
     RetentionProgress,
     ShortHistory,
     TaskLog,
 )
-from tasks_app.models.retention import Descendant, Erasure, PrunedChildren
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
 from tasks_app.models.tenancy import (
     Application,

@@ -38,8 +38,7 @@ from tasks_app.ids import NO_ID
 from tasks_app.instants import US_PER_MS, parse_rfc3339
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import Policy
-from tasks_app.wire.json_fields import error_of, read_structure
-from tasks_app.wire.strict_json import JsonNode, canonical, canonical_of_plain, parse_document
+from tasks_app.wire.strict_json import JsonNode, canonical, canonical_of_plain, error_of, parse_document, read_structure
 
 _KEY: Final = re.compile(rf"[!-~]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connections
 
-from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import WRITES_REFUSED_CODES
 from tasks_app.databases.transactions import DATABASE, UNAVAILABLE_ERRORS, error_code, run_idempotent_transaction
+from tasks_app.databases.upkeep import require_supported_database
 from tasks_app.runtime.first_start import count_missing_migrations, first_start
 
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well

@@ -1,4 +1,4 @@
-"""A strict JSON parser that preserves numbers exactly as they were written.
+"""A strict JSON parser that preserves numbers exactly as they were written, and reads documents as declared messages.
 
 docs/reference/http-api.md lists the input that it rejects. It uses the standard library's C scanner, whose hooks refuse
 duplicate keys and `NaN`. The encoding is checked before scanning, and so is the depth, which could exhaust the
@@ -8,14 +8,15 @@ scanner's recursion.
 import json
 import re
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final, NoReturn
 
+from tasks_app.contract.declarations import Fault, Message, quote_key, value_faults
 from tasks_app.contract.declarations import child_path as child_path
-from tasks_app.contract.declarations import quote_key
-from tasks_app.errors import InvalidArgument
+from tasks_app.contract.decoding import Malformed, decode
+from tasks_app.errors import Detail, InvalidArgument, PayloadTooLarge
 from tasks_app.limits import JSON_DEPTH_MAX
 
 # A number is stored as its text after this marker, which needs no object per number. No string can begin with the
@@ -403,3 +404,31 @@ def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | N
             at = _after_white_space(text, at + 1)
         index += 1
     return None
+
+
+def read_structure[T](node: JsonNode, declaration: type[T]) -> T:
+    """Returns the node as the declared type, without checking its values. Raises InvalidArgument."""
+    try:
+        return decode(node.raw, declaration, node.path)
+    except Malformed as error:
+        raise refusal([fault.detail() for fault in error.faults]) from None
+
+
+def read_message[M: Message](node: JsonNode, declaration: type[M]) -> M:
+    message = read_structure(node, declaration)
+    if error := error_of(value_faults(message, node.path)):
+        raise error
+    return message
+
+
+def error_of(faults: Sequence[Fault]) -> InvalidArgument | PayloadTooLarge | None:
+    for fault in faults:
+        if fault.is_too_large:
+            return PayloadTooLarge(f"{fault.field}: {fault.reason}", details=[fault.detail()])
+    return refusal([fault.detail() for fault in faults]) if faults else None
+
+
+def refusal(faults: Sequence[Detail]) -> InvalidArgument:
+    first = faults[0]
+    more = f" (and {len(faults) - 1} more)" if len(faults) > 1 else ""
+    return InvalidArgument(f"{first['field']}: {first['reason']}{more}", details=faults)

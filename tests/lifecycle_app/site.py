@@ -18,8 +18,7 @@ from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import LifecycleTask, Notification, OperationIntent, UsageEntry, WeeklyUsage
 from lifecycle_app.node_protocol.messages import Command, ReportedTask, TaskReport
-from lifecycle_app.states import AckResult, Decision, IntentState, StorageProtocol
-from lifecycle_app.statuses import NodeStatus
+from lifecycle_app.states import AckResult, Decision, IntentState, NodeStatus, StorageProtocol
 from lifecycle_app.upstream import HttpUpstream, Upstream
 from tasks_app import ids
 from tasks_app.domain.audit import Actor

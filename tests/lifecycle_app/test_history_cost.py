@@ -9,7 +9,7 @@ import pytest
 from lifecycle_app.domain import delivery, operations, status_feed, storage_nodes
 from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.models import LifecycleTask, Notification, OperationIntent, StorageNode
-from lifecycle_app.statuses import DisplayStatus, NodeStatus
+from lifecycle_app.states import DisplayStatus, NodeStatus
 from tasks_app.databases.transactions import run_transaction
 from tests.lifecycle_app.site import Site, confirm, make_site, new_id, progress
 from tests.support.domain.query_costs import assert_not_more, work_of

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from lifecycle_app.limits import FRAME_BYTES_MAX, GID_MAX
 from lifecycle_app.node_protocol import messages
 from lifecycle_app.node_protocol.messages import Frame, FrameRefused, FrameType, ReportedTask
-from lifecycle_app.states import AckResult
-from lifecycle_app.statuses import NodeStatus
+from lifecycle_app.states import AckResult, NodeStatus
 from tests.support.lifecycle.frames import BUILT, LEGACY, OPERATION_ID, V2, opened, parsed, report
 
 

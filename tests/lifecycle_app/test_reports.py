@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from lifecycle_app.domain.reporting import DeleteAnswer, IgnoredBecause, Move, decide
 from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.node_protocol.messages import ReportedTask
-from lifecycle_app.states import NOT_CERTAIN, IntentState
-from lifecycle_app.statuses import DisplayStatus, NodeStatus
+from lifecycle_app.states import NOT_CERTAIN, DisplayStatus, IntentState, NodeStatus
 
 S = IntentState
 B = IgnoredBecause

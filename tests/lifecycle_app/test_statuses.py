@@ -2,7 +2,7 @@
 
 import pytest
 
-from lifecycle_app.statuses import DISPLAY_STATUSES, TEXTS, DisplayStatus, NodeStatus
+from lifecycle_app.states import DISPLAY_STATUSES, TEXTS, DisplayStatus, NodeStatus
 
 SEED = {
     "SUBMITTING": "提交中",

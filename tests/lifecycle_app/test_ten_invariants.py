@@ -15,8 +15,15 @@ from django.db import DatabaseError
 from lifecycle_app.domain import creation, metering, notifications, operations, recovery, storage_nodes
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, Notification, OperationIntent
-from lifecycle_app.states import COMMANDS, AckResult, CommandAction, Decision, IntentState, StorageProtocol
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import (
+    COMMANDS,
+    AckResult,
+    CommandAction,
+    Decision,
+    DisplayStatus,
+    IntentState,
+    StorageProtocol,
+)
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.errors import AlreadyExists, FailedPrecondition, UpstreamFailed
 from tests.lifecycle_app.site import ACTOR, GID, Site, alive, confirm, database_fails, failure, new_id, progress

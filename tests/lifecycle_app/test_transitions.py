@@ -10,8 +10,7 @@ import pytest
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.transitions import AuditContext, IllegalMove, StaleGuard
 from lifecycle_app.models import LifecycleTask, OperationIntent
-from lifecycle_app.states import Decision, IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import Decision, DisplayStatus, IntentState
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, run_transaction
 from tests.lifecycle_app.site import ACTOR, GID, Site

@@ -6,8 +6,7 @@ from typing import Final
 from lifecycle_app.domain.metering import iso_week
 from lifecycle_app.evidence import Kind, with_entry
 from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, StorageNode, UsageEntry, WeeklyUsage
-from lifecycle_app.states import IntentState, StorageProtocol
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.states import DisplayStatus, IntentState, StorageProtocol
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tools.example_week.tasks import NODES, Place, TaskMaker
 

@@ -21,7 +21,7 @@ from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.tenants import applications, queue_keys, queues
+from tasks_app.domain.tenants import applications, queues
 from tasks_app.domain.tenants.credentials import issue_credential, operator_of
 from tasks_app.errors import FailedPrecondition, QueueFull
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, to_datetime
@@ -185,7 +185,7 @@ def _configure_customers(places: Mapping[tuple[str, str], Place]) -> None:
     for place in places.values():
         if place.line.is_shared:
             for key, settings in CUSTOMER_SETTINGS.items():
-                queue_keys.amend(operator_of(place.namespace_id), place.queue_id, key, settings, actor=ACTOR)
+                queues.amend_key(operator_of(place.namespace_id), place.queue_id, key, settings, actor=ACTOR)
 
 
 def _write_audit_trail(tx: Tx, places: Mapping[tuple[str, str], Place], maker: TaskMaker, ends_at: int) -> None:

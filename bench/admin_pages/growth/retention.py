@@ -9,8 +9,8 @@ from django.conf import settings
 from bench.admin_pages.growth import Case
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
 from tasks_app.domain import retention
-from tasks_app.domain.retention import generated_keys, pacing
-from tasks_app.domain.retention.progress import Progress
+from tasks_app.domain.retention import pacing, succeeded_tasks
+from tasks_app.domain.retention.rounds import Progress
 from tasks_app.models import RetentionProgress
 
 BATCH_ROWS = 100
@@ -24,7 +24,7 @@ def cases() -> Iterator[Case]:
         yield Case(f"Retention, a batch of {BATCH_ROWS}: {name}", partial(run_transaction, batch))
 
     # With this period, the callers' keys of the whole week lie where generated keys are looked for.
-    keys, progress = replace(kinds[generated_keys.GENERATED_KEYS], days=lambda: -1), Progress()
+    keys, progress = replace(kinds[succeeded_tasks.GENERATED_KEYS], days=lambda: -1), Progress()
     _revisit(keys, progress)
     yield Case("Retention, the return to kept keys, or `orbit_prune`", partial(_revisit, keys, progress))
 

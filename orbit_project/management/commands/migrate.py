@@ -22,12 +22,12 @@ from django.db.migrations import Migration
 from django.db.models.signals import pre_migrate
 
 from tasks_app.contract.schema_changes import WaitReporter
-from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.migrating import MigrationLockTimeout, limit_rendering, record_atomically
 from tasks_app.databases.mysql.upkeep import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.transactions import error_code
+from tasks_app.databases.upkeep import require_supported_database
 from tasks_app.domain.upkeep.live_servers import live_servers
 from tasks_app.runtime.first_start import count_missing_migrations
 

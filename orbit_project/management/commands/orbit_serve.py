@@ -21,9 +21,9 @@ from orbit_project.config.logs import start_tracing_if_enabled
 from orbit_project.config.setting_values import Address, parse_address
 from orbit_project.serving.processes.supervisor import Receiver, Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
-from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.pool import pooling
+from tasks_app.databases.upkeep import require_supported_database
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import readiness
 from tasks_app.runtime.first_start import first_start

@@ -87,7 +87,7 @@ class Command(runserver.Command):
 
 def _obstacle_to_work() -> str | None:
     """Why this database's tasks and periodic jobs must not run. A developer can still browse and edit its data."""
-    from tasks_app.databases.assertions import require_supported_database
+    from tasks_app.databases.upkeep import require_supported_database
     from tasks_app.domain.upkeep.copies import CopyGuard
     from tasks_app.models.nodes import DatabaseIdentity
     from tasks_app.runtime.readiness import DatabaseHeld

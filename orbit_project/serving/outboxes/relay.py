@@ -29,7 +29,7 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.submission.outbox_requests import queue_id_in
 from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery
 from tasks_app.domain.queries import reads
-from tasks_app.domain.retention import generated_keys
+from tasks_app.domain.retention import succeeded_tasks
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import NotFound, OrbitError
@@ -144,7 +144,7 @@ class _ThisServer(Orbit):
         return task is not None and task.state in FINAL_STATES
 
     def release(self, keys: Sequence[str]) -> Release:
-        return generated_keys.release(self._principal(), keys)
+        return succeeded_tasks.release_generated_keys(self._principal(), keys)
 
     def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None:
         telemetry.outbox_entry("refused", entry=f"{self._namespace} {entry_id}", code=answer.code)

@@ -20,7 +20,7 @@ from tasks_app.admin.dashboard.overview import current_trend, overview
 from tasks_app.admin.display.columns import exact_time, relative_time
 from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.reports import attention, halts, snapshots
+from tasks_app.domain.reports import attention, halts
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants
 from tasks_app.instants import to_datetime
 
@@ -90,7 +90,7 @@ add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.no
 add_tile(
     "snapshots",
     _("Old database snapshots"),
-    snapshots.old_snapshots,
+    attention.old_snapshots,
     _QUEUE,
     url="tasks_app_queue_backlog",
     is_optional=True,

@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.access import application_ids, filter_by_tenant
 from tasks_app.admin.dashboard.charts import COLUMNS, COUNTS, NO_VALUE, WAITS, cells, charts, wait_text
 from tasks_app.admin.forms.actions import StrOrPromise
-from tasks_app.domain.reports import attention, queue_waits, throughput
+from tasks_app.domain.reports import attention, statistics, throughput
 from tasks_app.domain.reports.attention import AGED_MAX, Tenants
 from tasks_app.domain.reports.throughput import Figures, ReportLine
 from tasks_app.ids import is_id
@@ -102,7 +102,7 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
     if selection.queue_id:
         queues = queues.filter(pk=selection.queue_id)
     totals = queues.aggregate(all_running=Sum("running", default=0), all_unfinished=Sum("unfinished", default=0))
-    retrying = queue_waits.count_retrying(list(queues.filter(unfinished__gt=0).values_list("pk", flat=True)))
+    retrying = statistics.count_retrying(list(queues.filter(unfinished__gt=0).values_list("pk", flat=True)))
 
     def address(question: str) -> str:
         """Returns "" for an application, because the task list cannot filter by one and would show too many tasks."""
@@ -111,7 +111,7 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
 
     return [
         Stat(_("Running"), f"{totals['all_running']:,}", _("Right now"), address("held")),
-        Stat(_("Retrying"), queue_waits.count_text(retrying), _("Right now"), address("retrying")),
+        Stat(_("Retrying"), statistics.count_text(retrying), _("Right now"), address("retrying")),
         Stat(_("Unfinished"), f"{totals['all_unfinished']:,}", _("Including scheduled")),
     ]
 

@@ -1,5 +1,11 @@
-"""Defines the actions of the admin site."""
+"""Defines the actions of the admin site, and their forms.
 
+A submitted value whose digest is not in `shown` is the operator's edit. A stored value whose digest is not there is the
+other person's change. Of the three forms, `stale` is the one that was submitted, `current` has the stored values, and
+`merged` has those with the operator's edits on top.
+"""
+
+import hashlib
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -11,10 +17,13 @@ import structlog
 from django import forms
 from django.http import HttpRequest
 from django.utils.functional import Promise
+from django.utils.html import format_html
 from django.utils.translation import gettext
+from django.utils.translation import gettext as _
 
 from tasks_app.admin.access import ProjectUser, application_ids
 from tasks_app.admin.display import error_messages
+from tasks_app.admin.display.columns import clipped
 from tasks_app.admin.forms import fields
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import OrbitError
@@ -152,3 +161,53 @@ class AdminActions(list[AdminAction]):
             return run
 
         return register
+
+
+def shown_values(form: ActionForm) -> str:
+    return " ".join(_digest(field) for field in form.visible_fields())
+
+
+def edits_in(stale: ActionForm) -> FormData:
+    """Returns the cleaned values that the operator changed, and those of the other fields in the same group.
+
+    Merging a start rate or a schedule field by field could produce a value that neither operator entered.
+    """
+    edited = _differing_from_shown(stale, stale)
+    for group in (*stale.side_by_side, *stale.edited_together):
+        if edited.intersection(group):
+            edited.update(group)
+    return {name: value for name, value in stale.cleaned_data.items() if name in edited}
+
+
+def mark_conflicts(merged: ActionForm, *, stale: ActionForm, current: ActionForm) -> None:
+    for name in _differing_from_shown(current, stale):
+        if _digest(merged[name]) != _digest(current[name]):
+            notice = _("Somebody else changed this. If you save, you replace their value:")
+            merged[name].help_text = format_html(
+                '<span class="orbit-error">{} {}</span> {}',
+                notice,
+                clipped(_value_text(current[name])),
+                merged[name].help_text,
+            )
+
+
+def _differing_from_shown(form: ActionForm, stale: ActionForm) -> set[str]:
+    rendered_digests = stale.cleaned_data["shown"].split()
+    return {field.name for field in form.visible_fields() if _digest(field) not in rendered_digests}
+
+
+def _digest(field: forms.BoundField) -> str:
+    return hashlib.sha256(f"{field.name}={','.join(_texts(field))}".encode(errors="replace")).hexdigest()[:8]
+
+
+def _texts(field: forms.BoundField) -> list[str]:
+    """Normalizes a field's values, because a browser submits every value as text and changes its line endings."""
+    value: Any = field.value()
+    values = value if isinstance(value, list | tuple) else [value]
+    # None and False are left out, because a browser submits nothing for an unchecked box.
+    return sorted(str(item).replace("\r\n", "\n") for item in values if item is not None and item is not False)
+
+
+def _value_text(field: forms.BoundField) -> str:
+    labels = {str(value): str(label) for value, label in getattr(field.field, "choices", ())}
+    return ", ".join(labels.get(text, text) for text in _texts(field))

@@ -13,8 +13,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin.base import Route
-from tasks_app.admin.creation import CreatingAdmin
+from tasks_app.admin.base import CreatingAdmin, Route
 from tasks_app.admin.display import columns, error_messages
 from tasks_app.admin.display.json_viewer import highlighted
 from tasks_app.admin.forms.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome

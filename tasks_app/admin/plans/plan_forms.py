@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin.access import filter_by_tenant
-from tasks_app.admin.creation import CreateForm
+from tasks_app.admin.base import CreateForm
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, FormData, operator_of_request
 from tasks_app.admin.forms.fields import Duration

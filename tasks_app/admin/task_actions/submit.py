@@ -11,7 +11,7 @@ from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app import limits
 from tasks_app.admin.access import filter_by_tenant
-from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.base import CreateForm, CreatingAdmin
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome
 from tasks_app.admin.forms.fields import Seconds

@@ -3,17 +3,24 @@
 A scan could need many pages to reach a few old matches. So a filter also tells the list where to look, if it can: in
 one part of an index (`_in_index`), at IDs that it names (`mark_indexed`), or in a range of IDs (`within_keys`). An
 index is not used if it has too many matches to sort by ID for each page.
+
+A scan would be slow for a tag, so the filter reads the table of tags (`g` in SQL) instead. If a tag has too many tasks
+to list, `TaggedTasks` supplies their IDs page by page, narrowed by the other filters.
 """
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from django import forms
 from django.core.exceptions import PermissionDenied
-from django.db.models import Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models.lookups import IsNull
 from django.http import HttpRequest
+from django.urls import reverse
 from django.utils import timezone
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
@@ -36,46 +43,21 @@ from tasks_app.admin.lists.filters import (
 )
 from tasks_app.admin.lists.json_search import payload_contains
 from tasks_app.admin.lists.paging import Scanned, mark_indexed, scan_of
+from tasks_app.contract.limits import decode_tags
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import using_index
+from tasks_app.domain.core.records import tags
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor, is_id
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.models import Application, Queue, Task
-from tasks_app.states import LEASED, Lane, TaskState
+from tasks_app.models import Application, Namespace, Queue, Task, TaskTag
+from tasks_app.states import LEASED, UNFINISHED, Lane, TaskState
 
 LONG_SECONDS: Final = 600
 PAYLOAD_RANGE_SECONDS: Final = 86_400
 _KEY_INDEX: Final = "task_of_fairness_key"
 _ID_LEAD_US: Final = 2 * US_PER_SECOND
-
-
-def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
-    filtered_ids = request.GET.getlist("namespace__namespace_id__exact")
-    if not any(filtered_ids):
-        queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))
-        filtered_ids = list(queues.values_list("namespace_id", flat=True))
-    if filtered_ids:
-        return [namespace_id for namespace_id in namespace_ids(request) if namespace_id in filtered_ids]
-    return None if application_ids(request) is None else namespace_ids(request)
-
-
-def _queue_ids(request: HttpRequest) -> list[str]:
-    """The indexes that contain the state begin with the queue, so a condition on the state must name these queues."""
-    namespaces = listed_namespace_ids(request)
-    queues = Queue.objects.all() if namespaces is None else Queue.objects.filter(namespace_id__in=namespaces)
-    return list(queues.values_list("queue_id", flat=True))
-
-
-def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
-    mark_indexed(request)
-    scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
-    return scope
-
-
-def _has_many_entries(index: str, scope: Q) -> bool:
-    tasks = using_index(Task.objects.filter(scope), index).order_by()
-    return tasks[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
 
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
@@ -166,6 +148,47 @@ class SituationFilter(ConditionFilter):
         "yielded": (_("Yielded to a higher priority"), Q(yields__gt=0)),
         "stopping": (_("Cancellation requested, still running"), _stopping),
     }
+
+
+# The states that another filter implies, by its parameter and value. The tag's tasks in other states need not be read.
+_IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
+    StateFilter.parameter_name: {state.value: [state] for state in TaskState},
+    AttentionFilter.parameter_name: {"DEAD": [TaskState.FAILED], "UNKNOWN": [TaskState.UNKNOWN]},
+    SituationFilter.parameter_name: {
+        **dict.fromkeys(("held", "slow", "stopping"), LEASED),
+        "late": [TaskState.READY],
+        "retrying": [TaskState.SCHEDULED],
+        "overdue": UNFINISHED,
+    },
+}
+
+
+def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
+    filtered_ids = request.GET.getlist("namespace__namespace_id__exact")
+    if not any(filtered_ids):
+        queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))
+        filtered_ids = list(queues.values_list("namespace_id", flat=True))
+    if filtered_ids:
+        return [namespace_id for namespace_id in namespace_ids(request) if namespace_id in filtered_ids]
+    return None if application_ids(request) is None else namespace_ids(request)
+
+
+def _queue_ids(request: HttpRequest) -> list[str]:
+    """The indexes that contain the state begin with the queue, so a condition on the state must name these queues."""
+    namespaces = listed_namespace_ids(request)
+    queues = Queue.objects.all() if namespaces is None else Queue.objects.filter(namespace_id__in=namespaces)
+    return list(queues.values_list("queue_id", flat=True))
+
+
+def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
+    mark_indexed(request)
+    scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
+    return scope
+
+
+def _has_many_entries(index: str, scope: Q) -> bool:
+    tasks = using_index(Task.objects.filter(scope), index).order_by()
+    return tasks[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
 
 
 class PriorityFilter(ConditionFilter):
@@ -303,3 +326,87 @@ def payload_search_range(request: HttpRequest) -> Q:
         note = gettext("The payload search covers only the 24 hours before the end time.")
     scan_of(request).notes.append(f"{note} {gettext('To search older tasks, set “Created from” under Filters.')}")
     return _created_from(request, start_us)
+
+
+class TagFilter(NameFilter):
+    title = _("Tag")
+    parameter_name = "tag"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        scan = scan_of(request)
+        if (task_ids := search.few_values(tag_entries(namespace_ids(request), name), "task_id")) is not None:
+            # A lookup by ID beats both a scan and an index range that another filter has chosen.
+            scan.is_indexed, scan.narrowed = True, None
+            return Q(pk__in=task_ids)
+        scan.candidates = tagged = TaggedTasks(request, name)
+        return tagged.condition
+
+
+class TaggedTasks:
+    def __init__(self, request: HttpRequest, tag: str) -> None:
+        self._request, self._tag = request, tag
+        # A search adds the tasks here that it has found in another way, which need not have the tag.
+        self.other_ids: Sequence[str] = ()
+        # This looks up each task's own row, because with IN, the planner might read all rows of the tag.
+        own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
+        self.condition = Q(IsNull(Subquery(own_row), False))
+
+    def after(
+        self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
+    ) -> list[str]:
+        beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
+        id_range = _comparisons(scan_of(self._request).key_range)
+        task_ids = set(self.other_ids)
+        if cursor is not None:
+            id_range.append((f"g.task_id {beyond} %s", [cursor]))
+            task_ids = {task_id for task_id in task_ids if (task_id > cursor if ascending else task_id < cursor)}
+        handler = self._request.GET.get(HandlerFilter.parameter_name, "").strip()
+        handler_refs = handlers_named(self._request, handler) if handler else []
+        wanted_states = _filtered_states(self._request).intersection(states)
+        wants_every_state = wanted_states == set(TaskState)
+        is_unknown_handler = bool(handler) and not handler_refs
+        if wanted_states and not is_unknown_handler:
+            for namespace_id in namespaces_with_tag(self._request, self._tag):
+                seeks = tags.seeks(namespace_id, self._tag, () if wants_every_state else wanted_states, handler_refs)
+                task_ids.update(tags.task_ids(seeks, id_range, direction, count))
+        return sorted(task_ids, reverse=not ascending)[:count]
+
+    def in_states(self, states: Collection[TaskState]) -> Q:
+        task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
+        return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
+
+
+def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
+    listed_ids = listed_namespace_ids(request)
+    namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(request) if listed_ids is None else listed_ids)
+    rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=tag).order_by("task_id")
+    return list(namespaces.filter(IsNull(Subquery(rows.values("task_id")[:1]), False)).values_list("pk", flat=True))
+
+
+def _filtered_states(request: HttpRequest) -> set[TaskState]:
+    allowed = set(TaskState)
+    for parameter, implied in _IMPLIED_STATES.items():
+        if values := list(filter(None, request.GET.getlist(parameter))):
+            allowed &= {state for value in values for state in implied.get(value, TaskState)}
+    return allowed
+
+
+def _comparisons(key_range: Q) -> list[Query]:
+    operators = {"pk__gte": ">=", "pk__lt": "<"}
+    bounds = [child for child in key_range.children if isinstance(child, tuple) and child[0] in operators]
+    return [(f"g.task_id {operators[lookup]} %s", [value]) for lookup, value in bounds]
+
+
+def tag_entries(namespaces: Sequence[str], tag: str) -> QuerySet[TaskTag]:
+    return TaskTag.objects.filter(namespace_id__in=namespaces, tag=tag)
+
+
+def tag_links(task: Task) -> str:
+    if not (names := decode_tags(task.tags)):
+        return ""
+    address = reverse("admin:tasks_app_task_changelist")
+    link = '<a class="orbit-tag" href="{0}?{1}" title="{2}">{2}</a>'
+    tag_links = format_html_join(
+        " ", link, ((address, urlencode({TagFilter.parameter_name: tag}), tag) for tag in names)
+    )
+    return format_html('<span class="orbit-tags">{}</span>', tag_links)

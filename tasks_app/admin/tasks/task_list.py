@@ -23,16 +23,16 @@ from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.lists import filters
 from tasks_app.admin.lists.paging import KeysetChangeList, Scanned
 from tasks_app.admin.lists.search import SearchMode
-from tasks_app.admin.tasks import reasons, task_filters, task_search, task_summary, task_tags
+from tasks_app.admin.tasks import reasons, task_filters, task_search, task_summary
+from tasks_app.admin.tasks.task_filters import TagFilter, namespaces_with_tag
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
-from tasks_app.admin.tasks.task_tags import TagFilter, namespaces_with_tag
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.contract import celery_calls
 from tasks_app.databases.index_hints import PRIMARY, using_index, with_ids
 from tasks_app.domain.controls.replays import WAS_UNDONE
 from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.reports import queue_waits, tag_counts
+from tasks_app.domain.reports import statistics, tag_counts
 from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.models import Queue, Task, Wait
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, Lane, TaskState
@@ -84,7 +84,7 @@ class TaskList(OrbitModelAdmin):
         task_filters.SituationFilter,
         task_filters.WorkerFilter,
         task_filters.PriorityFilter,
-        task_tags.TagFilter,  # last, because it replaces the index that other filters have chosen
+        task_filters.TagFilter,  # last, because it replaces the index that other filters have chosen
     )
     list_filter_submit = True
     search_fields = ("=task_id",)
@@ -181,7 +181,7 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("Tags"))
     def tag_links(self, task: Any) -> str:
-        return task_tags.links(task) or columns.EMPTY
+        return task_filters.tag_links(task) or columns.EMPTY
 
     @admin.display(description=_("Run time"))
     def run_time(self, task: Any) -> str:
@@ -362,7 +362,7 @@ def _totals(request: HttpRequest, search: str, filters: Set[str]) -> Sequence[st
     for _label, params in _TABS:
         # The index of dead letters has no column for the queue, so it cannot count those of one queue.
         is_counted = queues and not (_QUEUE_FILTER in filters and params.get("attention") == "DEAD")
-        totals.append(queue_waits.count_text(_count(params, queues)) if is_counted else None)
+        totals.append(statistics.count_text(_count(params, queues)) if is_counted else None)
     return totals
 
 
@@ -391,7 +391,7 @@ def _count(params: dict[str, str], queues: dict[str, str]) -> int:
     index, column, condition = "task_in_state", "state", Q(queue_id__in=list(queues))
     match params:
         case {"question": "retrying"}:
-            return queue_waits.count_retrying(list(queues))
+            return statistics.count_retrying(list(queues))
         case {"question": "held"}:
             condition &= Q(state__in=sorted(LEASED))
         case {"attention": "DEAD"}:
@@ -400,4 +400,4 @@ def _count(params: dict[str, str], queues: dict[str, str]) -> int:
         case {"state__exact": state} | {"attention": state}:
             condition &= Q(state=state)
     tasks = using_index(Task.objects.filter(condition), index).order_by()
-    return tasks.values(column)[: queue_waits.COUNTED_MAX + 1].count()  # The index has this column, so no row is read.
+    return tasks.values(column)[: statistics.COUNTED_MAX + 1].count()  # The index has this column, so no row is read.

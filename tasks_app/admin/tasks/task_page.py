@@ -5,11 +5,13 @@
 
 import json
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import reverse
+from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.base import OrbitModelAdmin, Route
@@ -24,23 +26,25 @@ from tasks_app.admin.task_actions.available import (
     is_dead_letter,
     open_step,
 )
-from tasks_app.admin.tasks import reasons, sequences, task_tabs, task_tags
+from tasks_app.admin.tasks import reasons, sequences, task_filters, task_tabs
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
-from tasks_app.admin.tasks.notices import cancellation, failed_child_address, inquiry_notice
-from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
+from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge, task_address
 from tasks_app.admin.tasks.task_tabs import Children
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.contract.celery_calls import hides_arguments, shown_payload
-from tasks_app.databases.transactions import database_now_us
+from tasks_app.databases.transactions import database_now_us, reading
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.domain.core.records.references import idempotency_keys
+from tasks_app.domain.inquiries.status import is_being_checked
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.queries import wait_reasons
+from tasks_app.domain.queries.replay_order import first_dead_child
 from tasks_app.domain.queries.wait_reasons import Reason, Waiting
+from tasks_app.domain.workflows.children import count_unfinished
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
-from tasks_app.models import Attempt, Plan, Step, Task
-from tasks_app.states import FINAL_STATES, TaskState
+from tasks_app.models import Attempt, Event, Inquiry, Plan, Step, Task
+from tasks_app.states import FINAL_STATES, EventType, Finding, InquiryKind, TaskState
 
 HINT_CHARACTERS_MAX: Final = 500
 _DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
@@ -135,7 +139,7 @@ class TaskPage(OrbitModelAdmin):
             "open_step": unresolved_step,
             "left_open": open_step(target) if has_ended else None,
             "children": children,
-            "cancellation": cancellation(target, children),
+            "cancellation": cancellation_notice(target, children),
             "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),
             **(_contents(target, unresolved_step) if may_read else {}),
         }
@@ -148,7 +152,7 @@ class TaskPage(OrbitModelAdmin):
         if address := failed_child_address(task, context["children"]):
             context["main_link"] = {"title": _("Go to the failed child"), "address": address}
             context["main_action"], context["retry_or_replay"] = None, _CHILDREN_FIRST
-        context["tag_links"] = task_tags.links(task)
+        context["tag_links"] = task_filters.tag_links(task)
         context["related"] = _related(task)
         context["plan"] = task.plan_id and Plan.objects.filter(plan_id=task.plan_id).first()
         context["calls"] = _calls(task) if context["may_read"] else []
@@ -321,3 +325,66 @@ def _related(task: Task) -> list[tuple[Any, str, Task | None]]:
     present = [(label, task_id) for label, task_id in links if task_id]
     tasks_by_id = {related.task_id: related for related in _tasks([task_id for _label, task_id in present])}
     return [(label, task_id, tasks_by_id.get(task_id)) for label, task_id in present]
+
+
+class Cancellation(NamedTuple):
+    reason: str | None
+    has_unfinished_children: bool
+
+
+def cancellation_notice(task: Task, children: Children) -> Cancellation | None:
+    is_stopping = task.state not in FINAL_STATES and task.cancel_requested_at is not None
+    if task.state != TaskState.CANCELED and not is_stopping:
+        return None
+    events = Event.objects.filter(task_id=task.task_id, type__in=[EventType.CANCEL_REQUESTED, EventType.CANCELED])
+    newest_first = events.order_by("-revision").values_list("data", flat=True)
+    reasons = (json.loads(data or "{}").get("reason") for data in newest_first)
+    reason = next(filter(None, reasons), None)
+    if any(state not in FINAL_STATES for state in children.counts):
+        return Cancellation(reason, has_unfinished_children=True)
+    # All direct children have finished, but their own descendants may not have.
+    return Cancellation(reason, children.total > 0 and count_unfinished(task.task_id).cancelable > 0)
+
+
+def failed_child_address(task: Task, children: Children) -> str | None:
+    """Returns the URL of the failed child to retry before this task, if any.
+
+    A replay can inherit the children of its original, so it is checked even if it has submitted none itself.
+    """
+    if not is_dead_letter(task) or not (children.total or task.replayed_from):
+        return None
+    with reading() as tx:
+        child_id = first_dead_child(tx, task.task_id)
+    return child_id and task_address(child_id)
+
+
+class InquiryNotice(NamedTuple):
+    is_active: bool  # workers are being asked, so no operator needs to act yet
+    status: str
+    answer: str | None
+    answered_at: datetime | None
+    error: str | None
+
+
+def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
+    # An inquiry without `due_at` is over. It is still shown if it left the outcome to an operator, except after a
+    # restore.
+    current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
+    inquiry = current.filter(pk=task_id).first()
+    if inquiry is None:
+        return None
+    is_active = is_being_checked(task_id)
+    if is_active:
+        status = gettext("Orbit is asking a worker whether the work was done. No action is needed yet.")
+    elif inquiry.due_at is None:
+        status = gettext("Orbit has stopped checking this task and will not restart it automatically.")
+    else:
+        status = gettext(
+            "No worker is available to check the outcome. Start a worker for this task, or choose Resolve."
+        )
+    answer = None
+    if inquiry.finding == Finding.UNDECIDED:
+        answer = gettext("The worker could not tell.")
+    elif inquiry.finding == Finding.NOT_DONE:  # With `due_at`, Orbit will ask again.
+        answer = gettext("Not done, but the request could still arrive.") if inquiry.due_at else gettext("Not done.")
+    return InquiryNotice(is_active, status, answer, inquiry.answered_at, inquiry.message if may_read else None)

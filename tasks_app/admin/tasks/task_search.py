@@ -25,11 +25,12 @@ from tasks_app.admin.tasks.task_filters import (
     CreatedBeforeFilter,
     CreatedFromFilter,
     PayloadFilter,
+    TaggedTasks,
     payload_search_range,
+    tag_entries,
     tasks_with_fairness_key,
 )
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
-from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
 from tasks_app.domain.core.records.references import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id

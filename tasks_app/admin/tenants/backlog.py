@@ -15,7 +15,7 @@ from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
 from tasks_app.admin.dashboard.index import tile_result
 from tasks_app.admin.dashboard.space import covers_every_tenant
 from tasks_app.domain import retention
-from tasks_app.domain.reports import attention, fairness
+from tasks_app.domain.reports import attention, throughput
 from tasks_app.domain.upkeep import checks
 from tasks_app.observability import telemetry
 
@@ -85,7 +85,7 @@ class FairnessPage(OrbitModelAdmin):
 
     def fairness_view(self, request: HttpRequest) -> HttpResponse:
         self.authorize(request)
-        shares = fairness.shares(application_ids(request))
+        shares = throughput.application_shares(application_ids(request))
         # Cleanup covers the whole database, so its state is shown only to an operator who can see every application.
         shows_cleanup = covers_every_tenant(application_ids(request))
         context = {

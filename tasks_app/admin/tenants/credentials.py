@@ -14,7 +14,7 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
-from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.base import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.display import columns
 from tasks_app.admin.forms import fields

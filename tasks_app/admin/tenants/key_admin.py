@@ -27,7 +27,7 @@ from tasks_app.admin.tenants import key_summary, limit_forms
 from tasks_app.admin.tenants.limit_forms import limit_text, start_rate_text
 from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tenants import queue_keys, queues
+from tasks_app.domain.tenants import queues
 from tasks_app.ids import is_id
 from tasks_app.instants import process_now_us
 from tasks_app.models import FairnessKey, Queue, Task
@@ -281,4 +281,4 @@ def _amend(
     operator: Operator, right: Right, key: FairnessKey, changes: dict[str, Any], reason: str | None = None
 ) -> None:
     principal = allowed(operator, right, key.queue)
-    queue_keys.amend(principal, key.queue_id, key.fairness_key, changes, actor=operator.actor, reason=reason)
+    queues.amend_key(principal, key.queue_id, key.fairness_key, changes, actor=operator.actor, reason=reason)

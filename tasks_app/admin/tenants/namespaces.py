@@ -6,7 +6,7 @@ from django.contrib import admin
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.base import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.display import columns
 from tasks_app.admin.forms import fields

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin.access import filter_by_tenant
-from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.base import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.dashboard.charts import charts, short_duration
 from tasks_app.admin.display import columns
@@ -27,7 +27,7 @@ from tasks_app.domain import deletion
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.queries import wait_reasons
-from tasks_app.domain.reports import attention, queue_waits, statistics, throughput
+from tasks_app.domain.reports import attention, statistics, throughput
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.tenants.queues import QueueSettings
@@ -239,7 +239,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         return (*names, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else names
 
     def complete(self, rows: list[Any]) -> None:
-        waits = queue_waits.of_queues(rows)
+        waits = statistics.waits_of_queues(rows)
         workers = wait_reasons.workers_per_queue(*{queue.namespace_id for queue in rows})
         for queue in rows:
             queue.waits, queue.worker_count = waits[queue.pk], workers[queue.pk]
@@ -272,7 +272,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
     @admin.display(description=_("Retrying"))
     def retrying(self, queue: Any) -> str:
-        return queue_waits.count_text(queue.waits.retrying)
+        return statistics.count_text(queue.waits.retrying)
 
     @admin.display(description=_("Retrying"))
     def retrying_link(self, queue: Any) -> str:

@@ -15,8 +15,7 @@ from typing import Any, Final, TypeVar
 from drf_spectacular.utils import extend_schema
 
 from tasks_app import limits
-from tasks_app.api.description.schema_components import COMPONENTS
-from tasks_app.api.description.schema_components.common import KEY
+from tasks_app.api.description.schema_components import COMPONENTS, KEY
 from tasks_app.contract.declarations import Message
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, Schema, array_of, declared, described, integer, ref, response_object

@@ -10,7 +10,7 @@ from tasks_app.errors import InvalidArgument
 from tasks_app.ids import is_id
 from tasks_app.instants import parse_rfc3339
 from tasks_app.limits import NAME_LENGTH_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
-from tasks_app.wire.json_fields import refusal
+from tasks_app.wire.strict_json import refusal
 
 _INTEGER = re.compile(r"-?(0|[1-9][0-9]{0,18})", re.ASCII)
 _PARAMETERS_MAX: Final = 64

@@ -16,8 +16,7 @@ from tasks_app.api.responses.envelope import RawJson
 from tasks_app.contract import declarations
 from tasks_app.contract.declarations import Id, Message, Name, Omittable, choice, doc, unwrapped
 from tasks_app.contract.task_fields import CONTINUE, HALT, Priority, Retry, StoredOptions
-from tasks_app.domain.tenants.queue_keys import KeyWeight
-from tasks_app.domain.tenants.queues import Limit, RetryPriorityName, StartRate, Weight
+from tasks_app.domain.tenants.queues import KeyWeight, Limit, RetryPriorityName, StartRate, Weight
 from tasks_app.domain.unknown import Cause
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import FiringStatus

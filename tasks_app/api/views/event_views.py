@@ -7,11 +7,10 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.endpoints import Endpoint, accepts_reference
 from tasks_app.api.requests import long_polling
 from tasks_app.api.requests.cursors import AFTER_DESCRIPTION, NOW, Start, feed_cursor, feed_start, require_no_gap
 from tasks_app.api.responses.documents import Document, event_document, log_document
-from tasks_app.api.views.references import accepts_reference
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.core.attempts import logs
 from tasks_app.domain.queries import event_feed

@@ -31,7 +31,7 @@ from tasks_app.domain.controls.relayed_cancels import RelayedCancel, cancel_for_
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery, OutboxRows
 from tasks_app.domain.queries import reads
-from tasks_app.domain.retention import generated_keys
+from tasks_app.domain.retention import succeeded_tasks
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows.children import flows_among
 from tasks_app.errors import InvalidArgument
@@ -166,5 +166,5 @@ class OutboxRelease(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         # Stored keys are ASCII, so no other key can match. MySQL would also refuse to compare one with the column.
         ascii_keys = [key for key in self.body(OutboxKeys).keys if key.isascii()]
-        released = generated_keys.release(self.principal, ascii_keys)
+        released = succeeded_tasks.release_generated_keys(self.principal, ascii_keys)
         return self.respond(released._asdict())

@@ -14,12 +14,12 @@ from msgspec import Meta, Raw
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     Empty,
     Reason,
 )
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.responses import visibility
+from tasks_app.api.responses import documents
 from tasks_app.api.responses.documents import firing_document
 from tasks_app.api.responses.envelope import RawJson
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
@@ -36,14 +36,13 @@ from tasks_app.contract.declarations import (
 )
 from tasks_app.contract.task_fields import TaskRequest
 from tasks_app.domain import deletion
-from tasks_app.domain.plans import editing, firing, plans, refreshing, sources, syncing
+from tasks_app.domain.plans import editing, firing, following, plans, syncing
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition, with_queue_id
 from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import read_structure
 from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
-from tasks_app.wire.strict_json import JsonNode
+from tasks_app.wire.strict_json import JsonNode, read_structure
 
 _PLAN: Final = response_object(plan=ref("Plan"))
 
@@ -51,7 +50,7 @@ _PLAN: Final = response_object(plan=ref("Plan"))
 # A definition is stored as it was sent, so `_definition` reads it from the document.
 _Definition = Annotated[Raw, Meta(extra_json_schema=ref("PlanDefinition"))]
 _Aliases = Annotated[tuple[Name, ...], count(0, syncing.ALIASES_MAX)]
-PlanOptions: Final = part_of(TaskRequest, "PlanOptions", refreshing.OPTIONS)
+PlanOptions: Final = part_of(TaskRequest, "PlanOptions", following.OPTIONS)
 
 
 class PlanRequest(Message):
@@ -61,8 +60,8 @@ class PlanRequest(Message):
 
 class PlanSetRequest(PlanRequest):
     own_options: Annotated[
-        Omittable[list[Annotated[str, choice(refreshing.OPTIONS)]]],
-        count(0, len(refreshing.OPTIONS)),
+        Omittable[list[Annotated[str, choice(following.OPTIONS)]]],
+        count(0, len(following.OPTIONS)),
         doc(
             "For a plan named `HANDLER:…`, the members of its task that do not follow the task's code. By default, "
             "they are those that differ from the code when a worker first sees the definition."
@@ -103,10 +102,10 @@ class PlanRefresh(Message):
     version: int
     options: Omittable[PlanOptions] = None  # type: ignore[valid-type]  # If it is omitted, the plan stays as it is.
 
-    def answer(self) -> refreshing.Refresh:
+    def answer(self) -> following.Refresh:
         options = msgspec.to_builtins(self.options)
         texts = options and {name: msgspec.json.encode(options[name]).decode() for name in sorted(options)}
-        return refreshing.Refresh(self.plan_id, self.version, texts)
+        return following.Refresh(self.plan_id, self.version, texts)
 
 
 class PlanSyncRequest(Message):
@@ -117,7 +116,7 @@ class PlanSyncRequest(Message):
     tasks: Annotated[tuple[SyncedTask, ...], count(0, syncing.TASKS_MAX)] = ()
     # It changes with the options in the code. The newest worker that sends it gets `to_refresh`.
     options_digest: Omittable[str] = None
-    refreshes: Annotated[tuple[PlanRefresh, ...], count(0, refreshing.PLANS_MAX)] = ()
+    refreshes: Annotated[tuple[PlanRefresh, ...], count(0, following.REFRESHES_MAX)] = ()
     stopping: bool = False  # True in the last request of a worker, which changes no plan
 
 
@@ -143,7 +142,7 @@ class Plans(Endpoint):
         created = plans.create(self.principal, name, definition, actor=self.actor)
         location = f"/v1/plans/{created.plan.plan_id}"
         return self.respond(
-            {"plan": visibility.plan(self.principal, created)}, status=201, headers={"Location": location}
+            {"plan": documents.visible_plan(self.principal, created)}, status=201, headers={"Location": location}
         )
 
     @operation(
@@ -160,8 +159,10 @@ class Plans(Endpoint):
     def get(self, request: Request) -> HttpResponse:
         return self.respond_with_page(
             ["plans", self.principal.namespace_id],
-            lambda limit, after: visibility.plans(self.principal, plans.page(self.principal, limit=limit, after=after)),
-            lambda plan: visibility.plan(self.principal, plan),
+            lambda limit, after: documents.visible_plans(
+                self.principal, plans.page(self.principal, limit=limit, after=after)
+            ),
+            lambda plan: documents.visible_plan(self.principal, plan),
         )
 
 
@@ -182,7 +183,7 @@ class PlansSet(Endpoint):
         body, definition = self.body(PlanSetRequest), _definition(self.principal, self.document)
         own_options = None if body.own_options is None else set(body.own_options)
         plan = editing.set_by_name(self.principal, body.name, definition, actor=self.actor, own_options=own_options)
-        return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan.plan_id))})
+        return self.respond({"plan": documents.visible_plan(self.principal, plans.get(self.principal, plan.plan_id))})
 
 
 class PlansDelete(Endpoint):
@@ -214,7 +215,7 @@ class PlansSync(Endpoint):
             "Only `tasks` and `refreshes` change other plans. A paused plan stays paused. "
             "Nothing changes while another worker "
             "declares a set that Orbit first saw later than this one. A worker counts for "
-            f"{sources.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
+            f"{syncing.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
         ),
         body=PlanSyncRequest,
         responses={200: Returns(response_object(sync=ref("PlanSync")), "What was changed.")},
@@ -257,7 +258,7 @@ class Plan(Endpoint):
         responses={200: Returns(_PLAN, "The current plan.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
-        return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
+        return self.respond({"plan": documents.visible_plan(self.principal, plans.get(self.principal, plan_id))})
 
     @operation(
         "delete_plan",
@@ -272,7 +273,7 @@ class Plan(Endpoint):
     )
     def delete(self, request: Request, plan_id: str) -> HttpResponse:
         deletion.delete_plan(self.principal, plan_id, actor=self.actor)
-        return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
+        return self.respond({"plan": documents.visible_plan(self.principal, plans.get(self.principal, plan_id))})
 
 
 class PlanVersions(Endpoint):
@@ -289,7 +290,7 @@ class PlanVersions(Endpoint):
         self.body(PlanVersionRequest)
         definition = _definition(self.principal, self.document)
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
-        return self.respond({"version": visibility.plan_version(self.principal, version)}, status=201)
+        return self.respond({"version": documents.visible_plan_version(self.principal, version)}, status=201)
 
     @operation(
         "list_plan_versions",
@@ -306,7 +307,7 @@ class PlanVersions(Endpoint):
         return self.respond_with_page(
             ["plan versions", self.principal.namespace_id, plan_id],
             lambda limit, after: plans.versions(self.principal, plan_id, limit=limit, after=after),
-            lambda version: visibility.plan_version(self.principal, version),
+            lambda version: documents.visible_plan_version(self.principal, version),
         )
 
 
@@ -325,7 +326,7 @@ class PlanFirings(Endpoint):
     def get(self, request: Request, plan_id: str) -> HttpResponse:
         return self.respond_with_page(
             ["plan firings", self.principal.namespace_id, plan_id],
-            lambda limit, before: visibility.firings(
+            lambda limit, before: documents.visible_firings(
                 self.principal, plans.firings(self.principal, plan_id, limit=limit, before=before)
             ),
             firing_document,
@@ -347,7 +348,7 @@ class PlanActivate(Endpoint):
         plan = plans.activate(
             self.principal, plan_id, version=body.version, revision=int(body.revision), actor=self.actor
         )
-        return self.respond({"plan": visibility.plan(self.principal, plan)})
+        return self.respond({"plan": documents.visible_plan(self.principal, plan)})
 
 
 class PlanPause(Endpoint):
@@ -364,7 +365,7 @@ class PlanPause(Endpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.pause(self.principal, plan_id, note=self.body(PlanNote).note, actor=self.actor)
-        return self.respond({"plan": visibility.plan(self.principal, plan)})
+        return self.respond({"plan": documents.visible_plan(self.principal, plan)})
 
 
 class PlanResume(Endpoint):
@@ -379,7 +380,7 @@ class PlanResume(Endpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.resume(self.principal, plan_id, note=self.body(PlanNote).note, actor=self.actor)
-        return self.respond({"plan": visibility.plan(self.principal, plan)})
+        return self.respond({"plan": documents.visible_plan(self.principal, plan)})
 
 
 class PlanTrigger(TaskEndpoint):

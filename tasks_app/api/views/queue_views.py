@@ -6,13 +6,13 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Parameter, Returns, operation
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     STATE,
     Empty,
     Reason,
 )
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.responses import visibility
+from tasks_app.api.responses import documents
 from tasks_app.api.responses.documents import key_document, queue_document, statistics_document
 from tasks_app.contract.declarations import (
     Message,
@@ -25,9 +25,8 @@ from tasks_app.domain import deletion
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.reports import keys, statistics
-from tasks_app.domain.tenants import queue_keys, queues
-from tasks_app.domain.tenants.queue_keys import QueueKeyRequest
-from tasks_app.domain.tenants.queues import QueueOptions, QueueRequest, QueueSettings
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.queues import QueueKeyRequest, QueueOptions, QueueRequest, QueueSettings
 from tasks_app.states import UNFINISHED, Action, TaskState
 from tasks_app.wire.json_schema import page, ref, response_object
 
@@ -194,7 +193,7 @@ class QueueStats(Endpoint):
         states = self.query.choices("state", TaskState.values) or TaskState.values
         stats = statistics.of_queue(self.principal, queue_id, states={*states, *UNFINISHED})
         head = None if stats.head_task_id is None else wait_reasons.explain(stats.head_task_id)
-        return self.respond({"stats": statistics_document(stats, visibility.waiting(self.principal, head))})
+        return self.respond({"stats": statistics_document(stats, documents.visible_waiting(self.principal, head))})
 
 
 class QueueKeys(Endpoint):
@@ -238,7 +237,7 @@ class QueueKeys(Endpoint):
         return self._change(queue_id, body.key, body.changes(without="key"))
 
     def _change(self, queue_id: str, key: str, changes: dict[str, Any]) -> HttpResponse:
-        queue_keys.amend(self.principal, queue_id, key, changes, actor=self.actor)
+        queues.amend_key(self.principal, queue_id, key, changes, actor=self.actor)
         return self.respond({"key": key_document(keys.get(queue_id, key))})
 
     @operation(

@@ -7,15 +7,14 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api.description.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     COUNT,
     PolicyPriority,
     Reason,
 )
-from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.responses import visibility
+from tasks_app.api.endpoints import Endpoint, accepts_reference
+from tasks_app.api.responses import documents
 from tasks_app.api.responses.documents import Document, batch_document, task_summary
-from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.contract.declarations import (
     Id,
@@ -171,7 +170,7 @@ class HaltedSequences(Endpoint):
         principal = self.principal
         halted = halts.of_namespace(principal.namespace_id, principal.queue_scope)
         found, last = halts.page(halted, limit=limit, after=after)
-        tasks = visibility.tasks(principal, reads.summaries([halt.head_id for halt in found]))
+        tasks = documents.visible_tasks(principal, reads.summaries([halt.head_id for halt in found]))
         heads = {task.task_id: task_summary(task, principal.policy) for task in tasks}
         # A head that was deleted between the two reads has no summary, so its sequence is left out.
         return [_document(halt, heads[halt.head_id]) for halt in found if halt.head_id in heads], last

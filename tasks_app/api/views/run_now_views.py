@@ -12,15 +12,14 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api.description.openapi import Returns, operation
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     Reason,
     Timestamp,
     instant_of,
 )
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.endpoints import Endpoint, accepts_reference
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.views.cancel_views import Selection
-from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import TaskEndpoint
 from tasks_app.contract.declarations import (
     Message,

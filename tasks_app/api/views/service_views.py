@@ -1,19 +1,37 @@
-"""Views of the health probes and of `/metrics`.
+"""Serves the health probes, and `/metrics` with the latest observation of the whole system.
 
 Orbit's server answers two probes itself, without these views: `/healthz` always, and `/readyz` while it shuts down.
+
+An *observation* is a snapshot of all queues that a periodic job stores in the database, so a scrape never counts tasks.
+Every server exports the same snapshot: take `max` over servers, never `sum`. A *tier* here is one priority of a queue,
+and a *drift* is the error of a stored counter.
 """
 
 import hmac
+import platform
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from django.conf import settings
+from django.db import Error, connections
 from django.http import HttpRequest, HttpResponse, JsonResponse
-from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, disable_created_metrics, generate_latest
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.multiprocess import MultiProcessCollector
+from prometheus_client.registry import REGISTRY, Collector, CollectorRegistry
 
-from tasks_app.api.metrics import EXPORTED_REGISTRY
-from tasks_app.api.responses.envelope import safe_only, unknown_path
+from tasks_app.api.responses.envelope import STATUS, safe_only, unknown_path
+from tasks_app.contract.version import VERSION
+from tasks_app.databases.error_codes import ROLLED_BACK_CODES
+from tasks_app.databases.transactions import DATABASE
+from tasks_app.domain.core.claims.claims import EmptyReason
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
-from tasks_app.models import Node, NodeState
+from tasks_app.domain.upkeep import observation
+from tasks_app.domain.upkeep.observation import Observation
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.models import FiringStatus, Node, NodeState
+from tasks_app.observability import telemetry
+from tasks_app.observability.task_metrics import QUEUE_LABELS
 from tasks_app.runtime import readiness
 
 
@@ -48,3 +66,162 @@ def metrics(request: HttpRequest) -> HttpResponse:
     if not has_token:
         return unknown_path(request)
     return HttpResponse(generate_latest(EXPORTED_REGISTRY), content_type=CONTENT_TYPE_LATEST)
+
+
+class ObservationCollector(Collector):
+    def describe(self) -> Iterable[Metric]:
+        return []  # otherwise the registry would call collect() at import time
+
+    def collect(self) -> Iterable[Metric]:
+        build = _gauge(
+            "orbit_build_info",
+            "Always 1; the labels give the Orbit version, Python version and database",
+            ("version", "python", "database"),
+        )
+        build.add_metric([VERSION, platform.python_version(), connections[DATABASE].vendor], 1)
+        yield build
+        try:
+            snapshot, is_readable = observation.latest(), True
+        except Error as error:
+            telemetry.observation_unreadable(error)
+            snapshot, is_readable = None, False
+        yield _unlabeled_gauge(
+            "orbit_observation_readable",
+            "1 if the latest observation could be read from the database",
+            int(is_readable),
+        )
+        if snapshot is not None:
+            yield from _gauges(snapshot)
+
+
+def _gauges(snapshot: Observation) -> Iterable[Metric]:
+    yield from _observation_gauges(snapshot)
+    yield from _backlog_gauges(snapshot)
+    yield from _queue_gauges(snapshot)
+    yield from _application_gauges(snapshot)
+    yield from _attention_gauges(snapshot)
+    yield from _consistency_gauges(snapshot)
+
+
+def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
+    yield _unlabeled_gauge(
+        "orbit_observation_timestamp_seconds", "Time of the latest observation", snapshot.taken_at / US_PER_SECOND
+    )
+    yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", snapshot.seconds)
+    yield _unlabeled_gauge(
+        "orbit_observation_queues_left_out",
+        "Queues with unfinished tasks that the observation skipped",
+        snapshot.left_out,
+    )
+    yield _unlabeled_gauge(
+        "orbit_observation_tasks_left_out",
+        "Queued tasks in long queues that the observation did not count",
+        snapshot.cut,
+    )
+
+
+def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
+    backlog = _gauge(
+        "orbit_backlog_tasks",
+        "Due tasks that have not been claimed, by queue and priority",
+        (*QUEUE_LABELS, "priority"),
+    )
+    oldest = _gauge(
+        "orbit_backlog_oldest_wait_seconds", "Wait of the oldest unclaimed due task", (*QUEUE_LABELS, "priority")
+    )
+    starving = _gauge(
+        "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*QUEUE_LABELS, "priority")
+    )
+    for tier in snapshot.tiers:
+        labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
+        backlog.add_metric(labels, tier.waiting)
+        oldest.add_metric(labels, tier.oldest_seconds)
+        starving.add_metric(labels, float(tier.is_starving))
+    yield from (backlog, oldest, starving)
+    yield _unlabeled_gauge(
+        "orbit_starving_tiers", "Number of starving priorities across all queues", len(snapshot.starving)
+    )
+
+
+def _queue_gauges(snapshot: Observation) -> Iterable[Metric]:
+    unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", QUEUE_LABELS)
+    running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", QUEUE_LABELS)
+    paused = _gauge("orbit_queue_paused", "1 if the queue is paused", QUEUE_LABELS)
+    scheduled = _gauge(
+        "orbit_queue_scheduled", "Tasks that are not due yet: delayed, or waiting for a retry", (*QUEUE_LABELS, "why")
+    )
+    for queue in snapshot.queues:
+        labels = [queue.application, queue.namespace, queue.queue]
+        unfinished.add_metric(labels, queue.unfinished)
+        running.add_metric(labels, queue.running)
+        paused.add_metric(labels, float(queue.paused))
+        scheduled.add_metric([*labels, "delayed"], queue.delayed)
+        scheduled.add_metric([*labels, "back_off"], queue.backing_off)
+    yield from (unfinished, running, paused, scheduled)
+
+
+def _application_gauges(snapshot: Observation) -> Iterable[Metric]:
+    app_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
+    app_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
+    for application in snapshot.applications:
+        app_unfinished.add_metric([application.name], application.unfinished)
+        app_running.add_metric([application.name], application.running)
+    yield from (app_unfinished, app_running)
+
+
+def _attention_gauges(snapshot: Observation) -> Iterable[Metric]:
+    attention = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
+    attention_age = _gauge(
+        "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",)
+    )
+    for need in snapshot.needs:
+        attention.add_metric([need.kind], need.count)
+        attention_age.add_metric([need.kind], need.oldest_seconds)
+    yield from (attention, attention_age)
+
+
+def _consistency_gauges(snapshot: Observation) -> Iterable[Metric]:
+    drift = _gauge(
+        "orbit_counter_drift",
+        "Counter drift: queues compared with their tasks, applications with their queues",
+        ("counter",),
+    )
+    for prefix, drifts in (("", snapshot.drifts), ("application_", snapshot.application_drifts)):
+        drift.add_metric([f"{prefix}unfinished"], sum(off_by.unfinished for off_by in drifts))
+        drift.add_metric([f"{prefix}running"], sum(off_by.running for off_by in drifts))
+    yield drift
+    if snapshot.check_at is not None and snapshot.check_faults is not None:
+        yield _unlabeled_gauge("orbit_check_faults", "Faults that the last orbit_check found", snapshot.check_faults)
+        yield _unlabeled_gauge(
+            "orbit_check_timestamp_seconds", "Time of the last orbit_check run", snapshot.check_at / US_PER_SECOND
+        )
+
+
+def _gauge(name: str, text: str, labels: Sequence[str]) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, text, labels=labels)
+
+
+def _unlabeled_gauge(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(name, text, value=value)
+
+
+disable_created_metrics()  # Each series of a counter would have a second one, with the time of its creation.
+
+# Create the series of known label values at 0, because Prometheus misses the first increase of a new series.
+for _counter, _values in (
+    (telemetry.CLAIMS, ["claimed", *(reason.value for reason in EmptyReason)]),
+    (telemetry.ACCEPTED, ["true", "false"]),
+    (telemetry.REJECTED, list(STATUS)),
+    (telemetry.API_REFUSALS, list(STATUS)),
+    (telemetry.DATABASE_RETRIES, sorted(map(str, ROLLED_BACK_CODES))),
+    (telemetry.DUE_FAILURES, ["task", "application", "resource_key", "plan", "queue"]),
+    (telemetry.PLAN_FIRINGS, FiringStatus.values),
+):
+    for _value in _values:
+        _counter.labels(_value)
+
+# The registry that is scraped: that of this process, or of all processes that share a metrics directory.
+EXPORTED_REGISTRY = CollectorRegistry() if settings.METRICS_ARE_SHARED else REGISTRY
+if settings.METRICS_ARE_SHARED:
+    MultiProcessCollector(EXPORTED_REGISTRY)  # registers itself
+EXPORTED_REGISTRY.register(ObservationCollector())

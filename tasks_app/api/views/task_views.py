@@ -26,16 +26,16 @@ from tasks_app.api.description.openapi import (
     Returns,
     operation,
 )
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     PRIORITY,
     STATE,
     Reason,
 )
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.endpoints import Endpoint, accepts_reference
 from tasks_app.api.requests import long_polling
 from tasks_app.api.requests.context import CLIENT_GONE, header_once, header_values
 from tasks_app.api.requests.query import Query
-from tasks_app.api.responses import visibility
+from tasks_app.api.responses import documents
 from tasks_app.api.responses.documents import (
     attempt_document,
     batch_document,
@@ -44,7 +44,6 @@ from tasks_app.api.responses.documents import (
     task_summary,
 )
 from tasks_app.api.views.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times, indexes_from_acceptance
-from tasks_app.api.views.references import accepts_reference
 from tasks_app.contract.declarations import (
     Fault,
     Message,
@@ -94,7 +93,7 @@ class TaskEndpoint(Endpoint):
     def accepted(self, receipt: Receipt, task: TaskView | None) -> HttpResponse:
         task = task or reads.find(self.principal, receipt.task_id)
         data = {
-            "task": None if task is None else visibility.task(self.principal, task),
+            "task": None if task is None else documents.visible_task(self.principal, task),
             "receipt": receipt_document(receipt),
             "idempotency_key": self.idempotency_key(),
         }
@@ -134,7 +133,7 @@ class TaskEndpoint(Endpoint):
         task = reads.find(self.principal, task_id)
         if task is None:
             raise NotFound("the task was changed, but was pruned before it could be returned")
-        return self.respond({"task": visibility.task(self.principal, task), **more})
+        return self.respond({"task": documents.visible_task(self.principal, task), **more})
 
 
 class Tasks(TaskEndpoint):
@@ -204,7 +203,7 @@ class Tasks(TaskEndpoint):
 
         def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
             tasks, last = task_lists.page(self.principal, filters, limit=limit, before=before)
-            return visibility.tasks(self.principal, tasks), last
+            return documents.visible_tasks(self.principal, tasks), last
 
         return self.respond_with_page(binding, read, lambda task: task_summary(task, self.principal.policy))
 
@@ -302,7 +301,7 @@ class Task(Endpoint):
         if reveal:
             self.principal.require(Action.WORKERS_CONSUME)
         reason = wait_reasons.explain(task_id) if task.state in WAITING else None
-        document = visibility.task(self.principal, task, wait_reason=reason, reveal=reveal)
+        document = documents.visible_task(self.principal, task, wait_reason=reason, reveal=reveal)
         if task.attempts and (progress := history.latest_progress(task_id)):
             percent, message = progress
             document["progress"] = {"percent": percent}

@@ -9,7 +9,7 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, LIMIT, QUEUE_FILTER, Parameter, Returns, operation
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     Reason,
 )
 from tasks_app.api.endpoints import Endpoint

@@ -18,7 +18,7 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.api.description.schema_components.common import (
+from tasks_app.api.description.schema_components import (
     STATE,
     Empty,
     Timestamp,
@@ -36,7 +36,7 @@ from tasks_app.contract.declarations import (
 )
 from tasks_app.contract.limits import ENDINGS_MAX, FAILURES_MAX, HANDLERS_MAX, WATCH_PERIOD, EndingKind
 from tasks_app.contract.task_fields import Delay
-from tasks_app.domain.alerts import relaying
+from tasks_app.domain.alerts import channels
 from tasks_app.domain.alerts.channels import CLAIM_SECONDS
 from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.controls import run_now
@@ -253,7 +253,7 @@ class FailuresConfirm(Endpoint):
 
 
 class AlertClaim(Message):
-    kind: Annotated[str, choice(relaying.KINDS)] = Kind.INCIDENTS.value
+    kind: Annotated[str, choice(channels.WORKER_KINDS)] = Kind.INCIDENTS.value
     latest_at: Omittable[Timestamp] = None
 
 
@@ -270,7 +270,7 @@ class AlertsClaim(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         body = self.body(AlertClaim)
-        claimed = relaying.claim(self.principal, body.kind, instant_of(body.latest_at))
+        claimed = channels.claim_for_worker(self.principal, body.kind, instant_of(body.latest_at))
         if claimed is None:
             return self.respond({"items": []})
         alert_id, summary = claimed
@@ -290,7 +290,7 @@ class AlertConfirm(Endpoint):
     )
     def post(self, request: Request, alert_id: str) -> HttpResponse:
         self.body(Empty)
-        relaying.confirm(self.principal, alert_id)
+        channels.confirm_for_worker(self.principal, alert_id)
         return self.respond({"alert_id": alert_id})
 
 

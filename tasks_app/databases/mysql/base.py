@@ -25,11 +25,11 @@ from MySQLdb import OperationalError
 
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend
+from tasks_app.databases.dialect import with_plain_values
 from tasks_app.databases.mysql.dialect import MySQLDialect
 from tasks_app.databases.mysql.errors import LOST_CODES
 from tasks_app.databases.mysql.schema import DatabaseSchemaEditor
 from tasks_app.databases.mysql.upkeep import MySQLUpkeep
-from tasks_app.databases.plain_values import with_plain_values
 from tasks_app.databases.pooled_wrapper import IDLE_SECONDS_BEFORE_PING, PingingWrapper
 from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 

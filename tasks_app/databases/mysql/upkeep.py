@@ -14,11 +14,11 @@ from django.db import DatabaseError, OperationalError, ProgrammingError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 
-from tasks_app.databases.assertions import dotted, first_row, parse_version
 from tasks_app.databases.backend import Size, Upkeep
 from tasks_app.databases.dialect import Rows
 from tasks_app.databases.migrating import HOLD_SECONDS_MAX, TABLE, lock_tries
 from tasks_app.databases.mysql.errors import NO_SUCH_TABLE
+from tasks_app.databases.upkeep import dotted, first_row, parse_version
 
 BUSY_CODES: Final = (1205, 1213)  # the wait timed out; or several waiters were released at once, and another won
 

@@ -28,7 +28,7 @@ from tasks_app.contract import notifications
 from tasks_app.contract.watchdog import Request, Watchdog
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend, Channel
-from tasks_app.databases.plain_values import Parameters, with_plain_values
+from tasks_app.databases.dialect import Parameters, with_plain_values
 from tasks_app.databases.pooled_wrapper import PingingWrapper
 from tasks_app.databases.postgresql import drivers, errors, session
 from tasks_app.databases.postgresql.dialect import PostgreSQLDialect

@@ -8,10 +8,10 @@ from typing import Final, cast
 
 from django.db.backends.sqlite3.base import DatabaseWrapper
 
-from tasks_app.databases.assertions import dotted, first_row, parse_version
 from tasks_app.databases.backend import Size, Upkeep
 from tasks_app.databases.dialect import Rows
 from tasks_app.databases.migrating import lock_tries
+from tasks_app.databases.upkeep import dotted, first_row, parse_version
 
 SQLITE_VERSION_MIN = (3, 37)
 SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on disk before it is acknowledged

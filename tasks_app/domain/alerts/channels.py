@@ -6,6 +6,9 @@ describes the problems as they are then. So an outage loses no alert and leaves 
 blocks the channel too, to spare the database.
 
 A token bucket limits each channel's rate. The row stores only the time at which it is full again, `refilled_at`.
+
+The server cannot describe *refusals*, the outbox entries that it has refused, because those are in the project's
+database. For them, the worker writes the text, and the server only decides whether an alert is due.
 """
 
 import hashlib
@@ -13,12 +16,16 @@ import json
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases.row_leases import RowLease
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
-from tasks_app.domain.alerts.problems import Kind, Problem
+from tasks_app.domain.alerts import problems
+from tasks_app.domain.alerts.problems import Kind, Problem, Summary
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import InvalidArgument
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import AlertChannel
 
@@ -27,6 +34,8 @@ BUCKET_ALERTS: Final = 10
 SLOW_SEARCH_SECONDS: Final = 1.0
 PAUSE_RATIO: Final = 20
 _NOTHING_SENT: Final = "{}"
+
+WORKER_KINDS: Final = (Kind.INCIDENTS, Kind.DEAD_LETTERS, Kind.REFUSALS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,3 +153,41 @@ def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int
 def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
     has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
     return has_news and sent.at <= repeat_before
+
+
+def claim_for_worker(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, Summary] | None:
+    """`latest_at` is the time of the worker's latest refusal."""
+    if kind not in WORKER_KINDS:
+        raise InvalidArgument.field("kind", f"must be one of {', '.join(WORKER_KINDS)}")
+    has_time, needs_time = latest_at is not None, kind == Kind.REFUSALS
+    if has_time != needs_time:
+        raise InvalidArgument.field("latest_at", "must be given if kind is REFUSALS, and only then")
+    if latest_at is not None:
+        return _claim_refusals(principal, latest_at)
+    search = problems.incidents_needing_person if kind == Kind.INCIDENTS else problems.dead_letters
+    channel = _channel_of(principal, Kind(kind))
+    found = claim(channel, partial(search, principal.namespace_id, principal.queue_scope))
+    if found is None:
+        return None
+    return found.claim_id, problems.summarize(principal.namespace_id, channel.kind, found.problems)
+
+
+def confirm_for_worker(principal: Principal, claim_id: str) -> None:
+    """Confirms a claim on each channel, because its kind is not given."""
+    for kind in WORKER_KINDS:
+        confirm(_channel_of(principal, kind), claim_id)
+
+
+def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary] | None:
+    problem = Problem(principal.namespace_id, count=1, facts={}, path="", times=[latest_at])
+    found = claim(_channel_of(principal, Kind.REFUSALS), lambda: [problem])
+    if found is None:
+        return None
+    subject = f"Calls from the outbox were refused in {problems.tenant_name(principal.namespace_id)}"
+    return found.claim_id, Summary(subject, text="", link="")
+
+
+def _channel_of(principal: Principal, kind: Kind) -> Channel:
+    """Returns the queue scope's own channel, so that a worker cannot silence the queues that it does not see."""
+    scope = "*" if principal.queue_scope is None else " ".join(sorted(principal.queue_scope))
+    return Channel(principal.namespace_id, kind, f"workers {scope}")

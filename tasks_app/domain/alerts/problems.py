@@ -22,7 +22,7 @@ from tasks_app.databases.transactions import database_now_us, reading
 from tasks_app.domain.queries.ready_reasons import explain_ready
 from tasks_app.domain.queries.wait_reasons import Reason, has_worker
 from tasks_app.domain.reports import halts
-from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
+from tasks_app.domain.reports.statistics import ready_groups, ready_tasks_sql
 from tasks_app.domain.unknown import PAGE_PATH, Cause, Incident, open_incidents
 from tasks_app.domain.upkeep import observation
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime

@@ -27,8 +27,7 @@ from tasks_app.errors import InvalidArgument
 from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
 from tasks_app.rules.submission_request import SubmitRequest, request_of, semantic_fault, time_fault
 from tasks_app.states import Policy
-from tasks_app.wire.json_fields import error_of, read_structure
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonNode, error_of, parse_document, read_structure
 
 # The members of a submission that a plan's task must not have. `available_at` and `debounce` would set the start time,
 # which is the schedule's job. The parent's members and `restore_token` come from one run of another task, which a plan

@@ -2,6 +2,11 @@
 
 A rename creates a new plan, which inherits the pause and the fire times of the former one, its *predecessor*. The
 former plan's row stays, because the code of a rollback knows only the former name.
+
+During a deploy, its workers declare different sets. A set's age is the order in which Orbit first saw it, so restarting
+a worker with old code does not make its set newer.
+
+The caller holds the lock on the namespace's row.
 """
 
 import hashlib
@@ -14,13 +19,14 @@ from django.db.models import F
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.plans import firing, following, plans, refreshing, sources, task_history
+from tasks_app.domain.plans import firing, following, plans, task_history
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
 from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import InvalidArgument
-from tasks_app.models import Plan
+from tasks_app.errors import InvalidArgument, limit_reached
+from tasks_app.instants import US_PER_SECOND, to_datetime
+from tasks_app.models import Plan, PlanSet, PlanSetWorker
 from tasks_app.states import Action
 
 PLANS_MAX: Final = 1_000  # in one set
@@ -28,6 +34,12 @@ TASKS_MAX: Final = 10_000  # in one set
 ALIASES_MAX: Final = 10_000  # in one set
 
 Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
+
+WORKER_TIMEOUT_SECONDS: Final = 60
+# A worker that has stopped counts a little longer, so that a restart does not briefly bring back an older set.
+STOP_GRACE_SECONDS: Final = 5
+WORKERS_MAX: Final = 10_000  # of a namespace
+UNUSED_SETS_KEPT: Final = 1_000  # of a namespace
 
 
 @dataclass(slots=True)
@@ -39,7 +51,7 @@ class Synced:
     updated: list[str] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
-    to_refresh: list[refreshing.Outdated] = field(default_factory=list)
+    to_refresh: list[following.Outdated] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +80,7 @@ def sync(
     actor: Actor,
     tasks: Sequence[DeclaredTask] = (),
     options_digest: str | None = None,
-    refreshes: Sequence[refreshing.Refresh] = (),
+    refreshes: Sequence[following.Refresh] = (),
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
@@ -87,18 +99,18 @@ def sync(
         one_per_queue = {definition.task.queue_id: definition for definition in definitions.values()}
         for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
-        if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
+        if not _declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
         synced = _apply(tx, caller, actor, source, definitions, aliases, max_plans=max_plans, fire_first=fire_first)
         prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
-        if options_digest is not None and sources.is_newest_worker(tx, caller.namespace_id, source, worker_id):
-            changed_names, last_name = refreshing.refresh(tx, caller, actor, worker_id, refreshes)
+        if options_digest is not None and is_newest_worker(tx, caller.namespace_id, source, worker_id):
+            changed_names, last_name = following.refresh(tx, caller, actor, worker_id, refreshes)
             synced.updated += changed_names
             handlers = {task.handler for task in tasks}
-            synced.to_refresh = refreshing.to_refresh(caller, worker_id, handlers, after=last_name)
+            synced.to_refresh = following.to_refresh(caller, worker_id, handlers, after=last_name)
         return synced
 
     try:
@@ -113,7 +125,7 @@ def sync(
 def withdraw(principal: Principal, worker_id: str) -> Synced:
     def run(tx: Tx) -> Synced:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
-        sources.withdraw(tx, caller.namespace_id, worker_id)
+        withdraw_worker(tx, caller.namespace_id, worker_id)
         return Synced(in_effect=False)
 
     return run_transaction(run)
@@ -266,3 +278,53 @@ def prepare_rollback(tx: Tx, actor: Actor, namespace_id: str, source: str, alias
         successor = of_source.filter(name__in=successors).order_by("-paused", "name").first()
         if successor is not None and successor.paused != removed.paused:
             copy_pause(tx, actor, successor, of_source.select_for_update().get(pk=removed.pk))
+
+
+def _declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str) -> bool:
+    """Returns whether the worker's set, whose hash is `digest`, is in effect."""
+    workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
+    plan_set, is_new = PlanSet.objects.get_or_create(
+        namespace_id=namespace_id, source=source, digest=digest, defaults={"created_at": to_datetime(tx.now_us)}
+    )
+    current = {"plan_set": plan_set, "expires_at": to_datetime(tx.now_us + WORKER_TIMEOUT_SECONDS * US_PER_SECOND)}
+    if not workers.filter(worker_id=worker_id).update(**current):
+        _make_room(tx, namespace_id)
+        PlanSetWorker.objects.create(namespace_id=namespace_id, worker_id=worker_id, **current)
+    if is_new:
+        _prune_unused_sets(namespace_id)
+    running = workers.filter(plan_set__source=source, expires_at__gt=to_datetime(tx.now_us))
+    return not running.filter(plan_set_id__gt=plan_set.pk).exists()
+
+
+def is_newest_worker(tx: Tx, namespace_id: str, source: str, worker_id: str) -> bool:
+    workers = PlanSetWorker.objects.filter(namespace_id=namespace_id, plan_set__source=source)
+    running = workers.filter(expires_at__gt=to_datetime(tx.now_us))
+    return running.order_by("-plan_set_id", "-pk").values_list("worker_id", flat=True).first() == worker_id
+
+
+def withdraw_worker(tx: Tx, namespace_id: str, worker_id: str) -> None:
+    """The stopping worker's plans remain until another worker declares a different set."""
+    end = to_datetime(tx.now_us + STOP_GRACE_SECONDS * US_PER_SECOND)
+    PlanSetWorker.objects.filter(namespace_id=namespace_id, worker_id=worker_id, expires_at__gt=end).update(
+        expires_at=end
+    )
+
+
+def has_running_worker(tx: Tx, namespace_id: str, source: str) -> bool:
+    workers = PlanSetWorker.objects.filter(namespace_id=namespace_id, plan_set__source=source)
+    return workers.filter(expires_at__gt=to_datetime(tx.now_us)).exists()
+
+
+def _make_room(tx: Tx, namespace_id: str) -> None:
+    workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
+    workers.filter(expires_at__lte=to_datetime(tx.now_us)).delete()
+    if (count := workers.count()) >= WORKERS_MAX:
+        message = f"{count} workers of the namespace sync plans and the limit is {WORKERS_MAX}"
+        raise limit_reached("worker_id", message, maximum=WORKERS_MAX, current=count)
+
+
+def _prune_unused_sets(namespace_id: str) -> None:
+    """Deletes the oldest sets that no worker declares. Recent ones stay, so that old code does not pass for new."""
+    used = PlanSetWorker.objects.filter(namespace_id=namespace_id).values("plan_set_id")
+    unused = PlanSet.objects.filter(namespace_id=namespace_id).exclude(pk__in=used).order_by("-pk")
+    PlanSet.objects.filter(pk__in=list(unused.values_list("pk", flat=True)[UNUSED_SETS_KEPT:])).delete()

@@ -1,6 +1,8 @@
 """Finds what needs an operator's attention, and which queues have a backlog.
 
 Counts are capped at `COUNTED_MAX`, because a page must not count millions of rows.
+
+While a snapshot is open, the database keeps the index entries of deleted and changed rows, and claims must pass them.
 """
 
 from collections import Counter
@@ -9,10 +11,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from django.db import connections
 from django.db.models import F, Min, Model, Q, QuerySet
 
+from tasks_app.databases.backend import backend_of
 from tasks_app.databases.index_hints import using_index
-from tasks_app.databases.transactions import Tx, database_now_us, reading
+from tasks_app.databases.transactions import DATABASE, Tx, database_now_us, reading
 from tasks_app.domain.core.records.wake_index import due_by_application
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.statistics import starving_priorities
@@ -30,6 +34,8 @@ FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")
 QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
 
 Tenants = frozenset[str] | None  # application ids; None: all
+
+OLD_SNAPSHOT_SECONDS: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,3 +291,10 @@ def _summarize_holds(held: QuerySet[Any], names: Sequence[str]) -> AttentionSumm
     ends_at = from_datetime(found[0][0]) if found else None
     # Nothing records when a hold began, so `oldest_at` is None.
     return AttentionSummary(len(found), None, tuple(" / ".join(parts) for _until, *parts in found), ends_at=ends_at)
+
+
+def old_snapshots(tenants: Tenants = None) -> AttentionSummary:
+    """Old snapshots slow every tenant, but only an operator of all tenants sees who holds them."""
+    since = backend_of(connections[DATABASE]).upkeep.old_snapshots(seconds_ago(OLD_SNAPSHOT_SECONDS))
+    names = sorted(since, key=lambda name: since[name]) if tenants is None else []
+    return AttentionSummary(len(since), min(since.values(), default=None), tuple(names))

@@ -18,7 +18,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction
 from tasks_app.domain.reports.attention import Tenants, filter_by_tenants
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.models import Handler, HandlerPause, Namespace
+from tasks_app.models import Application, Handler, HandlerPause, Namespace
 from tasks_app.models.throughput import COUNTER_COLUMNS, RUN_COLUMNS
 from tasks_app.observability import tallies
 from tasks_app.observability.tallies import COUNTED, RUN_BUCKETS_MS, THROUGHPUT_COUNTERS, WAIT_BUCKETS_MS, Tallies
@@ -278,3 +278,36 @@ def _sums(
 
 def _total(rows: Sequence[Sequence[int]]) -> list[int]:
     return [sum(column) for column in zip(*rows, strict=True)]
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """Shares are percentages of the total of all applications."""
+
+    application: Application
+    running_share: int
+    starts: int
+    start_share: int
+    hour: Figures
+
+
+def application_shares(tenants: Tenants = None) -> list[Share]:
+    applications = list(Application.objects.all())
+    hour = overview(PERIODS[0], by="application")
+    figures = {line.identity: line.now for line in hour.lines}
+    all_starts = hour.total.now.count_of(EventType.STARTED)
+    all_running = sum(application.running for application in applications)
+
+    found = []
+    for application in applications:
+        if tenants is not None and application.pk not in tenants:
+            continue
+        own = figures.get(application.pk, Figures(minutes=60))
+        starts = own.count_of(EventType.STARTED)
+        running_share = _percent(application.running, all_running)
+        found.append(Share(application, running_share, starts, _percent(starts, all_starts), own))
+    return sorted(found, key=lambda share: (-share.application.running, -share.starts, share.application.name))
+
+
+def _percent(part: int, whole: int) -> int:
+    return round(100 * part / whole) if whole else 0

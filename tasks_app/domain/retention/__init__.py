@@ -12,15 +12,13 @@ A task is *live* while it is unfinished or within its period. The *top* of a tre
 *replay* is a new task that repeats an ended one, its *original*.
 """
 
-from tasks_app.domain.retention.batches import run
+from tasks_app.domain.retention.batches import is_behind, run
 from tasks_app.domain.retention.kind import Kind, cutoff_of
 from tasks_app.domain.retention.old_tasks import dead_letters_days
-from tasks_app.domain.retention.overdue import is_behind
 from tasks_app.domain.retention.pacing import pause_seconds
 from tasks_app.domain.retention.registry import kinds, register
 from tasks_app.domain.retention.rounds import Retention, resume
-from tasks_app.domain.retention.simple_kinds import expiring_by_age
-from tasks_app.domain.retention.submission_audit import submissions_audited_from
+from tasks_app.domain.retention.simple_kinds import expiring_by_age, submissions_audited_from
 
 __all__ = [
     "Kind",

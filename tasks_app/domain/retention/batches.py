@@ -1,4 +1,4 @@
-"""Deletes the expired rows of one kind, in batches that hold their locks only briefly.
+"""Deletes the expired rows of one kind in batches that hold their locks only briefly, and tells whether any are overdue.
 
 
 Batches are timed with a `WorkClock`, which leaves out network round trips. A smaller batch needs just as many of them,
@@ -9,17 +9,21 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django.db import connection
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.databases.work_clock import WorkClock
 from tasks_app.domain.retention import pacing
 from tasks_app.domain.retention.kind import Found, Kind, cutoff_of
+from tasks_app.domain.retention.pacing import READ_ROWS_MIN, ROWS_MAX, WorkClock
 from tasks_app.observability import telemetry
+
+# One small read usually decides. But the oldest rows may belong to tasks that are due years later, so larger reads
+# follow, up to a limit.
+READ_SIZES: Final = (READ_ROWS_MIN, *[ROWS_MAX] * 10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,3 +127,19 @@ class _BatchRunner:
             if tried_rows == len(row_ids) or not has_time_for_more:
                 return _Deletion(tried_rows, deleted_rows, work_seconds, locked_seconds=time.monotonic() - locked_at)
             chunk_began_at = chunk_ended_at
+
+
+def is_behind(kind: Kind) -> bool:
+    """Whether one of the oldest rows could have been deleted a day ago."""
+    yesterdays_cutoff = cutoff_of(kind.days() + 1)
+    find = kind.find_overdue or kind.find
+    after = kind.start_after
+    for size in READ_SIZES:
+        with reading() as tx:
+            found = find(tx, after, yesterdays_cutoff, size)
+        if found.expired_ids:
+            return True
+        if found.continue_after is None:
+            break
+        after = found.continue_after
+    return False

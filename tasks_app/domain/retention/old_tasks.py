@@ -1,24 +1,37 @@
-"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters."""
+"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
 
-from collections import Counter
-from collections.abc import Sequence
-from typing import NamedTuple
+A project has stored the ID of a tree's top, so the top stays while any descendant is live. The tasks below it are
+deleted as usual. Their descendants are then linked to the nearest remaining ancestor, so that a cancel still finds
+them, and their outcomes are added to their parents' counts. A job that continues forever therefore keeps only its top.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from django.conf import settings
+from django.db.models import F
 
+from tasks_app.contract.child_counts import by_outcome
+from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.queries.replay_order import chains
-from tasks_app.domain.retention import kind, task_trees
+from tasks_app.domain.queries.replay_order import chains, in_batches
+from tasks_app.domain.queries.tree_links import Ancestor, ancestors_of, tasks_below
+from tasks_app.domain.retention import kind
 from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
 from tasks_app.domain.retention.pacing import ROWS_MAX
-from tasks_app.domain.retention.task_trees import ExpiredTask
 from tasks_app.domain.workflows.inheritance import NEVER_STARTED
-from tasks_app.models import Child, SequencePlace, Task
+from tasks_app.models import Child, Descendant, PrunedChildren, SequencePlace, Task
 from tasks_app.states import Steps, TaskState
+
+_HAS_LINKS: Final = (
+    "(SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = t.task_id LIMIT 1) IS NOT NULL"
+    " OR (SELECT g.ancestor_id FROM orbit_descendant g WHERE g.ancestor_id = t.task_id LIMIT 1) IS NOT NULL"
+)
 
 
 class _OldTask(NamedTuple):
@@ -59,7 +72,7 @@ def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> se
     """Returns those with a descendant that has not expired. A task without attempts has no children."""
     is_live = "t.finished_at IS NULL OR t.finished_at >= %s OR (t.attention IS NOT NULL AND t.finished_at >= %s)"
     cutoffs = [now_us - days * US_PER_DAY for days in (settings.ORBIT.retain_tasks_days, dead_letters_days())]
-    return task_trees.tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
+    return tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
 
 
 def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
@@ -116,7 +129,7 @@ def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
     rows = unlocked.order_by("pk").values_list("namespace_id", "attention", *ExpiredTask._fields, named=True)
-    tasks = task_trees.detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
+    tasks = detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
     if not tasks:
         return 0
     deleted_ids = {task.task_id for task in tasks}
@@ -171,3 +184,102 @@ def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
             first_originals[task_id] = chain[-1]
     parents = dict(Child.objects.filter(child_id__in=first_originals.values()).values_list("child_id", "parent_id"))
     return {task_id: parents[original] for task_id, original in first_originals.items() if original in parents}
+
+
+class ExpiredTask(NamedTuple):
+    """The fields' names must match the task's columns."""
+
+    task_id: str
+    state: str
+    tags: str | None
+    parent_task_id: str | None
+    replayed_from: str | None
+    replayed_as: str | None
+
+
+def tops_of_live_trees(tx: Tx, task_ids: Collection[str], is_live: str, params: Sequence[Any]) -> set[str]:
+    """Returns the tasks that have no ancestor, and a descendant `t` that meets the SQL condition `is_live`."""
+    with_links = _matching(tx, task_ids, _HAS_LINKS, ())
+    top_by_task = {task_id: task_id for task_id in with_links - ancestors_of(tx, with_links).keys()}
+    matters = f"{is_live} OR t.replayed_as IS NOT NULL OR {_HAS_LINKS}"  # This leaves out the expired leaves.
+    live_tops: set[str] = set()
+    while top_by_task:
+        rows = tasks_below(tx, top_by_task, "t.task_id, t.replayed_as", where=matters, params=params)
+        generation = {task_id: top_by_task[upper_id] for upper_id, _, task_id, _ in rows}
+        replayed = [task_id for _, _, task_id, replayed_as in rows if replayed_as is not None]
+        for task_id, replay_ids in chains(replayed, "replayed_as").items():
+            generation |= dict.fromkeys(replay_ids, generation[task_id])
+        live_tops.update(generation[task_id] for task_id in _matching(tx, generation, is_live, params))
+        top_by_task = {task_id: top_id for task_id, top_id in generation.items() if top_id not in live_tops}
+    return live_tops
+
+
+def _matching(tx: Tx, task_ids: Collection[str], condition: str, params: Sequence[Any]) -> set[str]:
+    found: set[str] = set()
+    for batch in in_batches(sorted(task_ids)):
+        rows = tx.rows(
+            f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_primary_key()}"
+            f" WHERE t.task_id IN ({dialect.placeholders(batch)}) AND ({condition})",
+            [*batch, *params],
+        )
+        found.update(task_id for (task_id,) in rows)
+    return found
+
+
+def detach(tx: Tx, tasks: Sequence[ExpiredTask]) -> list[ExpiredTask]:
+    """Takes the tasks out of their trees, and returns those that the transaction must now delete.
+
+    It leaves out a task whose ancestor another transaction has locked, because that one may be deleting the ancestor.
+    """
+    nearest = ancestors_of(tx, [task.task_id for task in tasks if task.parent_task_id or task.replayed_from])
+    remaining = _remaining_ancestors(nearest, deleted_ids={task.task_id for task in tasks})
+    if not remaining:
+        return list(tasks)
+    ended_ids = {ancestor.task_id for ancestor in remaining.values() if ancestor.has_ended}
+    lockable = with_ids(Task, ended_ids).select_for_update(skip_locked=True)
+    busy_ids = ended_ids - set(lockable.values_list("pk", flat=True))
+    postponed = {task_id for task_id, ancestor in remaining.items() if ancestor.task_id in busy_ids}
+    detached = [task for task in tasks if task.task_id not in postponed]
+
+    ancestors = {task_id: ancestor for task_id, ancestor in remaining.items() if task_id not in postponed}
+    _link_descendants(tx, ancestors)
+    _count_for_parents(detached, ancestors)
+    return detached
+
+
+def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collection[str]) -> dict[str, Ancestor]:
+    remaining = {}
+    for task_id in nearest:
+        ancestor: Ancestor | None = nearest[task_id]
+        while ancestor is not None and ancestor.task_id in deleted_ids:
+            ancestor = nearest.get(ancestor.task_id)
+        if ancestor is not None:
+            remaining[task_id] = ancestor if ancestor == nearest[task_id] else ancestor._replace(is_parent=False)
+    return remaining
+
+
+def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
+    # A cancel needs no link to a succeeded task without descendants, because that task cannot be replayed.
+    rows = tasks_below(tx, ancestors, "t.task_id", where=f"t.state <> 'SUCCEEDED' OR {_HAS_LINKS}")
+    links = [
+        Descendant(task_id=task_id, ancestor_id=ancestors[upper_id].task_id)
+        for upper_id, _, task_id in rows
+        if task_id not in ancestors
+    ]
+    for batch in in_batches(links):
+        with_ids(Descendant, [link.task_id for link in batch]).delete()
+        Descendant.objects.bulk_create(batch)
+
+
+def _count_for_parents(tasks: Sequence[ExpiredTask], ancestors: Mapping[str, Ancestor]) -> None:
+    states_by_parent: dict[str, Counter[str]] = defaultdict(Counter)
+    for task in tasks:
+        ancestor = ancestors.get(task.task_id)
+        if ancestor is not None and ancestor.is_parent and task.replayed_as is None:  # A replay counts in its place.
+            states_by_parent[ancestor.task_id][task.state] += 1
+    for parent_id, states in states_by_parent.items():
+        outcomes = by_outcome(states)
+        succeeded, failed = outcomes["succeeded"], outcomes["failed"]
+        stored = PrunedChildren.objects.filter(pk=parent_id)
+        if not stored.update(succeeded=F("succeeded") + succeeded, failed=F("failed") + failed):
+            PrunedChildren.objects.create(parent_id=parent_id, succeeded=succeeded, failed=failed)

@@ -1,9 +1,17 @@
 """Decides how many rows a batch of retention reads and deletes, and how long to pause after it.
 
 A batch reads the clock after each chunk, so that it can commit early. Each size follows from the last measured speed.
+
+Retention uses it to time its batches, so that the latency of a distant database does not count as work.
 """
 
-from typing import Final
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from tasks_app.databases.transactions import Tx
 
 ROWS_MAX: Final = 500  # of a read, a chunk or any other statement
 FIRST_READ_ROWS: Final = 100
@@ -14,6 +22,8 @@ LATEST_CHUNK_START_SECONDS: Final = 0.025  # leaves room for a slow last chunk: 
 PAUSE_RATIO: Final = 4
 PAUSE_SECONDS_MIN: Final = 0.01
 PAUSE_SECONDS_MAX: Final = 2.0
+
+PROBES: Final = 3
 
 
 def rows_of_next_read(rows: int, *, took: float) -> int:
@@ -40,3 +50,32 @@ def _within_bounds(rows: int, *, previous: int, minimum: int) -> int:
 
 def pause_seconds(worked_seconds: float) -> float:
     return min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS_MIN, worked_seconds * PAUSE_RATIO))
+
+
+class WorkClock:
+    def __init__(self) -> None:
+        self._round_trip_seconds = 0.0
+        self._statements = 0
+        self._began = time.monotonic()
+
+    def seconds(self) -> float:
+        """The time since the clock was made. It is an estimate, so a later reading can be slightly lower."""
+        return time.monotonic() - self._began - self._statements * self._round_trip_seconds
+
+    def calibrate(self, tx: Tx) -> None:
+        """Measures a round trip. The result also applies to the statements that were counted earlier."""
+        samples = []
+        for _ in range(PROBES):
+            began = time.monotonic()
+            tx.rows("SELECT 1")
+            samples.append(time.monotonic() - began)
+        self._round_trip_seconds = statistics.median(samples)
+
+    @contextmanager
+    def counting(self, tx: Tx) -> Iterator[None]:
+        def count(execute: Callable[..., Any], *arguments: Any) -> Any:
+            self._statements += 1
+            return execute(*arguments)
+
+        with tx.connection.execute_wrapper(count):
+            yield

@@ -34,7 +34,7 @@ from django.conf import settings
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.retention import generated_keys, kind, old_tasks, simple_kinds, submission_audit, succeeded_tasks
+from tasks_app.domain.retention import kind, old_tasks, simple_kinds, succeeded_tasks
 from tasks_app.domain.retention.kind import Kind, Scan
 from tasks_app.domain.retention.simple_kinds import (
     deleting_from,
@@ -81,9 +81,9 @@ _BUILT_IN_KINDS = (
         Scan.FROM_LAST_ROUND,
     ),
     Kind(
-        generated_keys.GENERATED_KEYS,
+        succeeded_tasks.GENERATED_KEYS,
         lambda: succeeded_tasks.generated_key_days() or settings.ORBIT.retain_receipts_days,
-        generated_keys.find_generated_keys,
+        succeeded_tasks.find_generated_keys,
         deleting_from("orbit_idempotency_record", "record_id"),
         Scan.FROM_LAST_ROUND,
     ),
@@ -123,9 +123,9 @@ _BUILT_IN_KINDS = (
     Kind(
         "submission audit",
         lambda: settings.ORBIT.retain_submission_audit_days,
-        submission_audit.find_submissions,
+        simple_kinds.find_submissions,
         deleting_from("orbit_audit_entry", "audit_id"),
-        save_position=submission_audit.save_position,
+        save_position=simple_kinds.save_audit_position,
     ),
     expiring_by_age("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days),
     expiring_by_age("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days),

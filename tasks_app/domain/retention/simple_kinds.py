@@ -3,24 +3,44 @@
 The table in `registry.py` has each kind's rule. A row of `Burst` (a debounce group) or `UniqueKey` names the newest
 task with its key. A *merge* records the calls that share one task. A *span* is the time that one row of throughput
 covers, as (length, beginning).
+
+They lie among entries that stay much longer. So a stored position marks how far the log has been searched, and no entry
+is read twice. An entry whose task is still unfinished at that time stays as long as the rest of the log.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
 from django.db.models import Exists, OuterRef, Q
 
+from tasks_app import ids
 from tasks_app.contract.idempotency_keys import repeating_task_of
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.databases.transactions import Tx
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.merging.overlaps import with_key_of_stopping_task
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.retention import kind
-from tasks_app.domain.retention.kind import Found, Kind, Row, Scan, assumed_now
-from tasks_app.instants import US_PER_SECOND, from_datetime
-from tasks_app.models import Burst, Plan, PlanFiring, PlanVersion, RunTally, Task, Throughput, UniqueKey
+from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, Found, Kind, Row, Scan, assumed_now, cutoff_of
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
+from tasks_app.models import (
+    ActorKind,
+    AuditPosition,
+    Burst,
+    Operation,
+    Plan,
+    PlanFiring,
+    PlanVersion,
+    RunTally,
+    Task,
+    Throughput,
+    UniqueKey,
+)
 from tasks_app.states import REPLAYABLE
+
+# Submissions from the admin site and from commands are left out, and kept like other actions of people.
+SUBMISSION_ACTORS: Final = (ActorKind.CREDENTIAL, ActorKind.SYSTEM)
+SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.superseded")
 
 
 def expiring_by_age(
@@ -166,3 +186,39 @@ def find_receipts(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     unneeded = [(record_id, task_id) for record_id, task_id, _ in rows if caller_by_record[record_id] not in existing]
     now_us = assumed_now(cutoff, settings.ORBIT.retain_receipts_days)
     return Found(kind.of_ended_tasks(unneeded, as_of=now_us), continue_after)
+
+
+def find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    after = after or _stored_audit_position()
+    columns = "object_id, actor_kind, action"
+    rows, _ = kind.oldest_rows(tx, "orbit_audit_entry", "audit_id", columns, after, cutoff, size)
+    submissions = [
+        (audit_id, task_id)
+        for audit_id, task_id, actor_kind, action in rows
+        if actor_kind in SUBMISSION_ACTORS and action in SUBMISSION_ACTIONS
+    ]
+    # Even a read that reached the cutoff returns its last ID, so that the ID is passed to `save_audit_position`.
+    continue_after = rows[-1][0] if rows else None
+    return Found(kind.of_ended_tasks(submissions), continue_after)
+
+
+def submissions_audited_from() -> int:
+    """Returns the time after which every submission has its audit entry, even if the period used to be shorter."""
+    position = _stored_audit_position()
+    searched_until = ids.time_of(position) + US_PER_MS if position else 0
+    return max(searched_until, cutoff_of(settings.ORBIT.retain_submission_audit_days))
+
+
+def _stored_audit_position() -> str:
+    return AuditPosition.objects.values_list("audit_id", flat=True).first() or BEFORE_ALL_IDS
+
+
+def save_audit_position(audit_id: str) -> None:
+    """The position never moves back, because another server may be further ahead."""
+
+    def save(tx: Tx) -> None:
+        # If the update changes nothing, the only row is either missing, or further ahead and the insert is ignored.
+        if not AuditPosition.objects.filter(position_id=1, audit_id__lt=audit_id).update(audit_id=audit_id):
+            AuditPosition.objects.bulk_create([AuditPosition(position_id=1, audit_id=audit_id)], ignore_conflicts=True)
+
+    run_transaction(save)

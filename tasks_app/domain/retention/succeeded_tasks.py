@@ -1,7 +1,14 @@
-"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries.
+"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, with their events, audit entries and generated keys.
 
 A period that the operator has set explicitly overrides this. `has_short_history` tests for such a setting. The only row
 of `ShortHistory` records how far early deletion has got.
+
+An idempotency record normally outlasts its task, in case the caller repeats its key. But no later call will use a key
+that the SDK generated, so its record can go with the task:
+
+- A *direct* key came straight to Orbit, without an outbox. Retention finds its record with `find_generated_keys`.
+- An *outbox* key belongs to an entry, which a relay may send again weeks later. So its record stays until the relay
+  calls `release_generated_keys`, which it does only for entries that it has finished sending.
 """
 
 from collections.abc import Collection, Sequence
@@ -10,24 +17,30 @@ from typing import Final
 from django.conf import settings
 from django.db.models import Q, QuerySet
 
+from tasks_app import ids
+from tasks_app.contract.idempotency_keys import is_direct_key, is_outbox_key
+from tasks_app.contract.outbox.pruning import Release
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import using_index, with_ids
-from tasks_app.databases.transactions import Tx
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.queries.reads import children_sql
 from tasks_app.domain.queries.replay_order import in_batches
-from tasks_app.domain.retention import kind, task_trees
-from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
-from tasks_app.domain.retention.old_tasks import delete_locked_tasks
+from tasks_app.domain.retention import kind, old_tasks
+from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, US_PER_DAY, Found, assumed_now, cutoff_of, delete_statement
+from tasks_app.domain.retention.old_tasks import ExpiredTask, delete_locked_tasks
 from tasks_app.domain.retention.pacing import ROWS_MAX
-from tasks_app.domain.retention.submission_audit import SUBMISSION_ACTIONS, SUBMISSION_ACTORS
-from tasks_app.domain.retention.task_trees import ExpiredTask
+from tasks_app.domain.retention.simple_kinds import SUBMISSION_ACTIONS, SUBMISSION_ACTORS
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import SUCCEEDED_DAYS
-from tasks_app.models import AuditEntry, Event, Operation, ShortHistory, Task, Webhook
+from tasks_app.models import AuditEntry, Event, IdempotencyRecord, Operation, ShortHistory, Task, Webhook
+from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
 
 _IS_LIVE: Final = "t.state <> 'SUCCEEDED' OR t.finished_at >= %s"  # The parameter is the cutoff.
+
+GENERATED_KEYS: Final = "generated keys"
 
 
 def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
@@ -57,7 +70,7 @@ def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
-    tasks = task_trees.detach(tx, [ExpiredTask(*row) for row in rows])
+    tasks = old_tasks.detach(tx, [ExpiredTask(*row) for row in rows])
     if not tasks:
         return 0
     locked_ids = [task.task_id for task in tasks]
@@ -83,7 +96,7 @@ def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) ->
     return {
         *_needed_by_parents(parent_by_task, cutoff),
         *_needed_by_children(tx, parent_by_task, cutoff),
-        *task_trees.tops_of_live_trees(tx, parent_by_task, _IS_LIVE, [cutoff]),
+        *old_tasks.tops_of_live_trees(tx, parent_by_task, _IS_LIVE, [cutoff]),
         *_needed_by_webhooks(parent_by_task),
     }
 
@@ -191,3 +204,65 @@ def note_deleted(task_id: str) -> None:
     if not ShortHistory.objects.exists():
         ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
     ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)
+
+
+def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    days = generated_key_days()
+    if days is None:
+        return Found([], continue_after=None)
+    floor_id = _floor_of_early_deletions(days)
+    rows, continue_after = kind.oldest_rows(
+        tx, "orbit_idempotency_record", "record_id", "idempotency_key, task_id", max(after, floor_id), cutoff, size
+    )
+    task_by_record = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
+    deleted_task_ids = _deleted_tasks(task_by_record.values(), above=floor_id)
+    expired_ids = [record_id for record_id, task_id in task_by_record.items() if task_id in deleted_task_ids]
+    return Found(expired_ids, continue_after, needs_revisit=len(expired_ids) < len(task_by_record))
+
+
+def release_generated_keys(principal: Principal, keys: Sequence[str]) -> Release:
+    """Returns the keys of a relay's sent entries whose tasks were deleted early, and deletes their records.
+
+    The relay then deletes those entries. A key without a record is left out: a restore may have lost its task, and
+    `orbit_recover` then needs the entry.
+    """
+    days = succeeded_days()
+    if days is None or not keys:
+        return Release(days, [])
+    records = _records_visible_to(principal, keys)
+    deleted_task_ids = _deleted_tasks(
+        [record.task_id or "" for record in records], above=_floor_of_early_deletions(days)
+    )
+    released_records = [record for record in records if record.task_id in deleted_task_ids]
+    generated_ids = sorted(record.pk for record in released_records if is_outbox_key(record.idempotency_key))
+
+    def delete_records(tx: Tx) -> int:
+        # After a restore, this tells recovery that retention has deleted the tasks up to this ID. They were not lost.
+        note_deleted(max(deleted_task_ids))
+        where = f"record_id IN ({dialect.placeholders(generated_ids)})"
+        return tx.execute(f"DELETE FROM orbit_idempotency_record WHERE {where}", generated_ids)
+
+    if generated_ids and generated_key_days() is not None:
+        telemetry.PRUNED.labels(kind=GENERATED_KEYS).inc(run_idempotent_transaction(delete_records))
+    return Release(days, [record.idempotency_key for record in released_records])
+
+
+def _records_visible_to(principal: Principal, keys: Sequence[str]) -> list[IdempotencyRecord]:
+    with_keys = IdempotencyRecord.objects.filter(
+        namespace_id=principal.namespace_id, operation=Operation.TASK_SUBMIT, idempotency_key__in=keys
+    )
+    records = using_index(with_keys, "idempotency_key_unique")
+    return [record for record in records if principal.in_scope(record.queue_id or "")]
+
+
+def _floor_of_early_deletions(succeeded_days: int) -> str:
+    """Returns the ID above which a missing task counts as deleted early. An older one may have failed."""
+    tasks_days = settings.ORBIT.retain_tasks_days
+    if succeeded_days >= tasks_days:
+        return BEFORE_ALL_IDS
+    return ids.id_floor(max(0, cutoff_of(tasks_days)))
+
+
+def _deleted_tasks(task_ids: Collection[str], *, above: str) -> set[str]:
+    recent = {task_id for task_id in task_ids if task_id > above}
+    return recent - set(with_ids(Task, recent).values_list("pk", flat=True))

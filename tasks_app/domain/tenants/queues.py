@@ -1,6 +1,8 @@
-"""Creates, changes, pauses, resumes and reads queues.
+"""Creates, changes, pauses, resumes and reads queues, and sets the exceptions that their fairness keys have.
 
 A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the same name revives that row.
+
+An *exception* is a key's own weight, running limit, start rate or pause.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,6 +22,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.fairness import backlogs, key_settings
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
+from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -38,12 +41,16 @@ from tasks_app.models import FairnessKey, Namespace, Queue
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy, RetryPriority
-from tasks_app.wire.json_fields import error_of
+from tasks_app.wire.strict_json import error_of
 
 KEY_LIMITS: Final = ("key_max_running", "key_start_rate")  # they apply to each fairness key separately
 Limit = Annotated[int, between(0, limits.QUOTA_MAX)]
 Weight = Annotated[int, between(limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX)]
 RetryPriorityName = Annotated[str, choice(RetryPriority.values), doc("Whether each retry lowers the task's priority.")]
+
+KeyWeight = Annotated[
+    int, between(limits.KEY_WEIGHT_MIN, limits.KEY_WEIGHT_MAX), doc("The key's share of the slots. Defaults to 1.")
+]
 
 
 class StartRate(Message):
@@ -351,3 +358,54 @@ def _lift_from_key(tx: Tx, queue_id: str, key: str) -> bool:
     changes.of(queue_id, key)
     backlogs.apply(tx, changes)
     return True
+
+
+class QueueKeyRequest(Settings):
+    key: Name
+    weight: KeyWeight | UnsetType = UNSET
+    max_running: Annotated[Limit | None | UnsetType, doc("If null, the queue's `key_max_running` applies.")] = UNSET
+    start_rate: Annotated[StartRate | None | UnsetType, doc("If null, the queue's `key_start_rate` applies.")] = UNSET
+    paused: bool | UnsetType = UNSET
+
+
+def amend_key(
+    principal: Principal,
+    queue_id: str,
+    key: str,
+    changes: Mapping[str, Any],
+    *,
+    actor: Actor,
+    reason: str | None = None,
+) -> None:
+    """The changes also apply to tasks that are already queued. Idempotent."""
+    require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
+    if error := error_of(value_faults(QueueKeyRequest.of({"key": key, **changes}))):
+        raise error
+
+    def run(tx: Tx) -> None:
+        caller = authorize(tx, principal, Action.QUEUES_MANAGE)
+        get(caller, queue_id)
+        # Claims wait for the queue's lock, so count before taking it. Concurrent calls may thus exceed the limit a
+        # little.
+        exceptions = FairnessKey.objects.filter(queue_id=queue_id, expires_at=None)
+        count = exceptions.count()
+        get(caller, queue_id, lock=True)
+        row = exceptions.filter(fairness_key=key).first()
+        before = KeySettings() if row is None else KeySettings(row.weight, row.max_running, row.start_rate, row.paused)
+        after = before._replace(**changes)
+        if after == before:
+            return
+        if row is None and count >= (maximum := limits.QUEUE_KEY_EXCEPTIONS_MAX):
+            message = f"the queue has {count} keys with exceptions and the limit is {maximum}; reset other keys first"
+            raise limit_reached("keys", message, maximum=maximum, current=count)
+        key_settings.store(tx, queue_id, key, after)
+        action = "queue.change_key"
+        if after._replace(paused=before.paused) == before:
+            action = "queue.pause_key" if after.paused else "queue.resume_key"
+        data = {"key": key, "before": before._asdict(), "after": after._asdict()}
+        audit.write(tx, actor, action, "queue", queue_id, namespace_id=caller.namespace_id, reason=reason, data=data)
+        # A raised limit or a resumed key may allow tasks to run, so wake the claims that found nothing.
+        hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=caller.namespace_id, queue_id=queue_id)
+        tx.after_commit(lambda: publish(hint))
+
+    run_idempotent_transaction(run)

@@ -1,4 +1,4 @@
-"""Periodic work for fairness keys: removes the rows of idle keys, and corrects the backlog rows.
+"""Periodic work for fairness keys: removes the rows of idle keys, corrects the backlog rows, and stores the keys' order.
 
 Backlog rows can go wrong in three ways. A row outlasts its tasks, for example when they begin to wait for a resource
 key. A node crashes before it has written a share. Or tasks have no row, because they were changed outside the ledger.
@@ -29,6 +29,10 @@ PAUSE_RATIO: Final = 50
 PAUSE_SECONDS_MAX: Final = 30.0
 
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
+
+# The pause grows with the wait for the lock, so that more nodes write less often and leave the lock to submissions.
+RANK_PAUSE_RATIO: Final = 4
+RANK_PAUSE_SECONDS_MIN, RANK_PAUSE_SECONDS_MAX = 0.02, 2.0
 
 
 class KeyUpkeep:
@@ -219,3 +223,41 @@ def _lock_queue(queue_id: str) -> None:
 
 def _tasks() -> QuerySet[Task]:
     return using_index(Task.objects.all(), "task_of_fairness_key")
+
+
+class RankWriter:
+    def __init__(self) -> None:
+        self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
+
+    def step(self) -> None:
+        """Sleeps after a write, so that further changes gather."""
+        began = time.monotonic()
+        self.write()
+        pause_seconds = RANK_PAUSE_RATIO * (time.monotonic() - began)
+        time.sleep(min(max(pause_seconds, RANK_PAUSE_SECONDS_MIN), RANK_PAUSE_SECONDS_MAX))
+        if deferred.unwritten.queue_ids():
+            deferred.unwritten.wakeup.set()
+
+    def write(self) -> None:
+        for queue_id in deferred.unwritten.queue_ids() - self._failing_queues.skipped():
+            try:
+                with short_lock_timeout():  # One locked queue must not delay the others.
+                    _write_ranks(queue_id)
+            except Exception as error:
+                self._failing_queues.failed(queue_id, error, queue_id=queue_id)
+            else:
+                self._failing_queues.succeeded(queue_id)
+
+
+def _write_ranks(queue_id: str) -> None:
+    """Writes the turns, and counts each key's slots anew.
+
+    Adding this server's differences instead would count them twice if another server had recounted meanwhile.
+    """
+    batch = deferred.unwritten.of(queue_id)
+    changes = KeyChanges()
+    changes.queues[queue_id].turns.extend(batch.turns)
+    for key in batch.keys:
+        changes.of(queue_id, key)  # This marks the key as changed, so that `backlogs.apply` recounts its slots.
+    run_transaction(partial(backlogs.apply, changes=changes))
+    deferred.unwritten.remove(queue_id, batch)

@@ -20,7 +20,7 @@ from tasks_app import models
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.row_leases import RowLease
 from tasks_app.databases.transactions import Tx, database_now_us, reading
-from tasks_app.domain.reports import attention, halts, snapshots, statistics
+from tasks_app.domain.reports import attention, halts, statistics
 from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
 from tasks_app.domain.upkeep import checks
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
@@ -51,7 +51,7 @@ ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "paused_queues": attention.paused_queues,
     "silent_nodes": attention.silent_nodes,
     "failing_webhooks": attention.failing_webhooks,
-    "old_snapshots": snapshots.old_snapshots,
+    "old_snapshots": attention.old_snapshots,
     LATE: attention.late,
 }
 

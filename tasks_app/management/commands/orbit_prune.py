@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from tasks_app.domain import retention
-from tasks_app.domain.retention.progress import Lease, Progress, stored_progress
+from tasks_app.domain.retention.rounds import Lease, Progress, stored_progress
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 

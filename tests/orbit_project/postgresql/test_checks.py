@@ -6,8 +6,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from tasks_app.databases.assertions import server_faults
 from tasks_app.databases.postgresql import session
+from tasks_app.databases.upkeep import server_faults
 from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.python import run_python

@@ -10,8 +10,8 @@ from urllib.parse import quote
 import pytest
 from django.db import OperationalError, connection
 
-from tasks_app.databases.assertions import server_faults
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_transaction
+from tasks_app.databases.upkeep import server_faults
 from tests.support.certificates import CertificateAuthority
 from tests.support.databases import connect
 from tests.support.postgres import private_postgres

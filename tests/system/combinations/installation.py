@@ -60,7 +60,7 @@ TIME_LIMITS = (
 )
 # With these values, neither the machine's speed nor chance changes a run.
 STEADY_VALUES = {
-    "tasks_app.databases.work_clock.WorkClock.seconds": lambda clock: 0.0,  # It sizes the batches of retention.
+    "tasks_app.domain.retention.pacing.WorkClock.seconds": lambda clock: 0.0,  # It sizes the batches of retention.
     "tasks_app.api.views.unknown_views.WORK_SECONDS": 3600,
     "tasks_app.domain.operators.bulk.STEP_SECONDS": 3600,
     "tasks_app.domain.workflows.children.HINT_BATCH_SECONDS": 0,

@@ -16,7 +16,7 @@ from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.worker.handling.handlers import Handlers
 from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.upkeep.erasure import erase_due
-from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.upkeep.fairness_keys import RankWriter
 from tasks_app.domain.upkeep.rechecks import recheck_resource_keys, recheck_sequences
 from tasks_app.domain.workflows.children import ParentWaker
 from tests.system.combinations import options, project, rules

@@ -15,7 +15,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import app_handles
 from orbit_sdk.contrib.django.outbox.entries import new_key
 from orbit_sdk.contrib.django.relay import Relay
-from tasks_app.domain.retention import Retention, generated_keys
+from tasks_app.domain.retention import Retention, succeeded_tasks
 from tasks_app.models import IdempotencyRecord, Namespace
 from tasks_app.rules.endings import Report
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
@@ -75,8 +75,10 @@ def test_entries_follow_their_tasks_and_kept_ones_are_not_asked_about_again(proj
     assert project.prune_on(6.9) == failed | succeeded
     assert project.prune_on(7.1) == project.prune_on(29.9) == failed
 
-    asked, release = [], generated_keys.release
-    monkeypatch.setattr(generated_keys, "release", lambda caller, keys: asked.extend(keys) or release(caller, keys))
+    asked, release = [], succeeded_tasks.release_generated_keys
+    monkeypatch.setattr(
+        succeeded_tasks, "release_generated_keys", lambda caller, keys: asked.extend(keys) or release(caller, keys)
+    )
     assert (project.prune_on(29.9), asked) == (failed, [])
     assert project.prune_on(30.1) == set()
     assert set(IdempotencyRecord.objects.values_list("idempotency_key", flat=True)) == failed | {"mine"}

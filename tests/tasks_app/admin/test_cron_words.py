@@ -3,7 +3,7 @@
 import pytest
 from django.utils.translation import override
 
-from tasks_app.admin.plans.cron_words import in_words
+from tasks_app.admin.plans.plan_schedule import cron_in_words
 
 SAID = {
     "0 3 * * *": "at 03:00, every day",
@@ -45,12 +45,12 @@ SAID = {
 
 @pytest.mark.parametrize("expression", SAID)
 def test_a_cron_expression_in_words(expression: str):
-    assert in_words(expression) == SAID[expression]
+    assert cron_in_words(expression) == SAID[expression]
 
 
 def test_in_chinese():
     with override("zh-hans"):
-        assert in_words("0 3 * * *") == "每天 03:00"
-        assert in_words("0 9 * * 1#2") == "每月第二个星期一 09:00"
-        assert in_words("*/5 * * * *") == "每 5 分钟"
-        assert in_words("0 9 * * 1-5") == "工作日（周一至周五） 09:00"
+        assert cron_in_words("0 3 * * *") == "每天 03:00"
+        assert cron_in_words("0 9 * * 1#2") == "每月第二个星期一 09:00"
+        assert cron_in_words("*/5 * * * *") == "每 5 分钟"
+        assert cron_in_words("0 9 * * 1-5") == "工作日（周一至周五） 09:00"

@@ -4,7 +4,7 @@ import pytest
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
-from tasks_app.domain.reports import queue_waits
+from tasks_app.domain.reports import statistics
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
@@ -34,7 +34,7 @@ def test_a_tab_counts_what_it_lists(world: World, viewer, operator, monkeypatch)
         assert tab.total == str(len(found(viewer, tab.address))), tab.label
     assert totals(f"?queue__queue_id__exact={other.queue_id}")[0] == "1"
     assert {*totals("?q=22"), *totals("?code=BROKEN")} == {None}
-    monkeypatch.setattr(queue_waits, "COUNTED_MAX", 3)
+    monkeypatch.setattr(statistics, "COUNTED_MAX", 3)
     assert totals("")[:2] == ["3+", "3"]
 
 

@@ -8,9 +8,9 @@ import pytest
 from django.db import connection
 
 from tasks_app import models
-from tasks_app.api.metrics import EXPORTED_REGISTRY
+from tasks_app.api.views.service_views import EXPORTED_REGISTRY
 from tasks_app.databases.backend import backend_of
-from tasks_app.domain.reports import snapshots
+from tasks_app.domain.reports import attention
 from tasks_app.domain.upkeep import observation
 from tasks_app.ids import new_id
 from tasks_app.instants import US_PER_SECOND
@@ -49,7 +49,7 @@ def submit_at(world: World, at_us: int) -> None:
 
 
 def held_since(name: str) -> int | None:
-    found = backend_of(connection).upkeep.old_snapshots(now() - snapshots.OLD_SECONDS * US_PER_SECOND)
+    found = backend_of(connection).upkeep.old_snapshots(now() - attention.OLD_SNAPSHOT_SECONDS * US_PER_SECOND)
     return next((since for holder, since in found.items() if name in holder), None)
 
 
@@ -75,7 +75,7 @@ def test_a_writer_in_any_database_is_reported_but_not_the_transactions_after_it(
 def test_the_dashboard_names_the_holder_only_to_operators_of_all_tenants(world: World, hold, viewer, operator):
     name = hold(writes=True)
     submit_at(world, now() - HOUR_US)
-    assert any(name in holder for holder in snapshots.old_snapshots().names)
+    assert any(name in holder for holder in attention.old_snapshots().names)
     page = text(viewer.get(START))
     assert TITLE in page and "pid " in page
     restricted = text(tied(operator, world).get(START))

@@ -8,7 +8,7 @@ import pytest
 from django.db.models import F
 from django.utils.html import escape, strip_tags
 
-from tasks_app.domain.reports import queue_waits
+from tasks_app.domain.reports import statistics
 from tasks_app.models import OperatorTenant, Task
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
@@ -65,7 +65,7 @@ def test_the_list_and_the_page_count_only_what_is_due_and_who_takes_it(world: Wo
 
 
 def test_a_count_that_stops_says_so_and_still_finds_the_oldest_task(world: World, viewer, monkeypatch):
-    monkeypatch.setattr(queue_waits, "COUNTED_MAX", 1)
+    monkeypatch.setattr(statistics, "COUNTED_MAX", 1)
     retrying(world), retrying(world), world.ready(), world.ready()
     move_back(world.ready(handler="last").pk, hours=72)
 
@@ -74,7 +74,7 @@ def test_a_count_that_stops_says_so_and_still_finds_the_oldest_task(world: World
 
 
 def test_a_queue_behind_many_overdue_tasks_is_not_called_empty(world: World, viewer, monkeypatch):
-    monkeypatch.setattr(queue_waits, "COUNTED_MAX", 1)
+    monkeypatch.setattr(statistics, "COUNTED_MAX", 1)
     other = world.unused_queue().pk
     for queue_id, hours in ((world.tenant.queue_id, 3), (world.tenant.queue_id, 3), (other, 2)):
         move_back(world.ready(queue_id=queue_id, delay_ms=HOUR_MS).pk, hours=hours)

@@ -20,7 +20,7 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.domain.tenants import handlers, queue_keys
+from tasks_app.domain.tenants import handlers, queues
 from tasks_app.domain.webhooks import webhooks
 from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
@@ -136,7 +136,7 @@ class World:
     def fairness_key(self, name: str = "customer:42", **settings: Any) -> FairnessKey:
         """As the site addresses it. Without `settings`, the key has no row."""
         if settings:
-            queue_keys.amend(self.tenant.principal, self.tenant.queue_id, name, settings, actor=SYSTEM)
+            queues.amend_key(self.tenant.principal, self.tenant.queue_id, name, settings, actor=SYSTEM)
         key = FairnessKey(queue=self.queue(), fairness_key=name, paused=settings.get("paused", False))
         key.pk = key_links.object_id(key.queue_id, name)
         return key

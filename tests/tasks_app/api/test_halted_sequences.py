@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.api.metrics import EXPORTED_REGISTRY
+from tasks_app.api.views.service_views import EXPORTED_REGISTRY
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.upkeep import observation
 from tasks_app.states import TaskState

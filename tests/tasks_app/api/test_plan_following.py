@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.domain.plans import following, refreshing
+from tasks_app.domain.plans import following
 from tasks_app.models import PlanSetWorker
 from tests.tasks_app.api.callers import Caller, plan_definition
 
@@ -136,7 +136,7 @@ def keys(caller):
 
 
 def test_each_schedule_is_refreshed_once_and_keeps_its_times_and_own_options(caller, monkeypatch):
-    monkeypatch.setattr(refreshing, "PLANS_MAX", 1)
+    monkeypatch.setattr(following, "REFRESHES_MAX", 1)
     before = set_with_own(caller, "old:a", [], resource_key="r").data["plan"]
     set_with_own(caller, "old:b", ["resource_key"], resource_key="r")
     set_schedule(caller, "by-hand")

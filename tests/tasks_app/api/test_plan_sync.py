@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.plans import firing, sources
+from tasks_app.domain.plans import firing, syncing
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanSet, PlanSetWorker
 from tests.support.domain.plans import come_due
 from tests.tasks_app.api.callers import Answer, Caller
@@ -151,7 +151,7 @@ def test_an_older_set_takes_effect_only_after_newer_workers_time_out(caller: Cal
 
 
 def test_a_rollback_takes_effect_when_the_last_newer_worker_stops(caller: Caller, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(sources, "STOP_GRACE_SECONDS", 0)
+    monkeypatch.setattr(syncing, "STOP_GRACE_SECONDS", 0)
     sync(caller, OLD)
     for worker in (2, 3):
         sync(caller, NEW, worker)
@@ -208,8 +208,8 @@ def test_removed_plans_do_not_count_towards_the_limit(caller: Caller):
 
 
 def test_remembered_sets_and_workers_are_limited(caller: Caller, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(sources, "UNUSED_SETS_KEPT", 1)
-    monkeypatch.setattr(sources, "WORKERS_MAX", 1)
+    monkeypatch.setattr(syncing, "UNUSED_SETS_KEPT", 1)
+    monkeypatch.setattr(syncing, "WORKERS_MAX", 1)
     for hours in range(1, 5):
         sync(caller, {"purge": hours * HOUR_MS})
     assert PlanSet.objects.count() == 2

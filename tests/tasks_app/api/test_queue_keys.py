@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tasks_app import limits
-from tasks_app.domain.tenants import queue_keys
+from tasks_app.domain.tenants import queues
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import AuditEntry, FairnessKey
 from tasks_app.runtime.hints import Hint, HintKind
@@ -109,7 +109,7 @@ def test_a_change_is_audited_and_announced_once_however_often_it_is_sent(
 
 def test_amending_one_setting_keeps_the_others(caller: Caller, tenant: Tenant):
     set_key(caller, **EXCEPTIONS)
-    queue_keys.amend(tenant.principal, tenant.queue_id, "a", {"paused": False}, actor=f.SYSTEM, reason="paid")
+    queues.amend_key(tenant.principal, tenant.queue_id, "a", {"paused": False}, actor=f.SYSTEM, reason="paid")
     assert caller.items(path(caller)) == [{"key": "a", **EXCEPTIONS, "paused": False, **IDLE}]
     assert AuditEntry.objects.filter(action="queue.resume_key", reason="paid").count() == 1
 

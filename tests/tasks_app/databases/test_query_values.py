@@ -7,7 +7,7 @@ from django.db import connection
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from tasks_app.databases.plain_values import with_plain_values
+from tasks_app.databases.dialect import with_plain_values
 from tasks_app.databases.transactions import reading
 
 VALUES = st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.binary() | st.text() | st.text("a1'\\%s\n")

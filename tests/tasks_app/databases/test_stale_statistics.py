@@ -8,8 +8,8 @@ from django.db import connection
 
 from orbit_project.serving.front import long_poll_changes
 from orbit_project.serving.front.long_polls import Wait
-from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import run_transaction
+from tasks_app.databases.upkeep import StatisticsRefresh
 from tasks_app.domain import retention
 from tasks_app.domain.core.attempts import attempts, history
 from tasks_app.domain.core.claims import claims

@@ -10,9 +10,8 @@ from msgspec import UNSET, Raw, UnsetType
 from tasks_app.contract.declarations import Fault, Id, Message, Name, Omittable, between, choice, count, doc, size
 from tasks_app.contract.decoding import text_of
 from tasks_app.errors import PayloadTooLarge
-from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.json_schema import declared
-from tasks_app.wire.strict_json import parse_document
+from tasks_app.wire.strict_json import parse_document, read_message
 from tests.support.domain.failures import details_of
 
 ID = "1" * 32

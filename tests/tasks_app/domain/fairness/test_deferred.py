@@ -13,8 +13,7 @@ from tasks_app.domain.fairness import deferred, key_index
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep import fairness_keys
-from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
-from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
 from tasks_app.rules.endings import Report
 from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, keys_of
 from tests.support.domain.query_costs import statements

@@ -14,8 +14,7 @@ from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import fairness_keys, rechecks
-from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
-from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.rules.key_choice import share_of

@@ -98,7 +98,7 @@ def test_one_node_works_and_another_takes_over_when_it_stops(tenant, in_days):
 def test_a_node_that_takes_over_continues_in_the_middle_of_a_table(tenant, in_days, read, monkeypatch):
     kept = f.submit_many(tenant, 5)
     monkeypatch.setattr(pacing, "FIRST_READ_ROWS", 2)
-    monkeypatch.setattr("tasks_app.domain.retention.progress.RENEW_SECONDS", 0)
+    monkeypatch.setattr("tasks_app.domain.retention.rounds.RENEW_SECONDS", 0)
     monkeypatch.setattr(rounds, "kinds", lambda: [TASKS])
     in_days(31)
     stalled = node()

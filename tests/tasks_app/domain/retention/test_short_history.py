@@ -15,7 +15,7 @@ from tasks_app.domain.core.submission.submission import accept_some
 from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.recovery import lost_tasks
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.retention import generated_keys, kind, overdue
+from tasks_app.domain.retention import batches, kind, succeeded_tasks
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
@@ -141,7 +141,7 @@ def test_a_recovery_tells_a_deleted_task_from_a_lost_one(tenant, in_days):
     lost = deleted._replace(key=new_outbox_key(), task_id=ids.new_id(f.now()))
     pending = deleted._replace(key=new_outbox_key(), task_id="")
     in_days(20, prune)
-    assert generated_keys.release(tenant.principal, [deleted.key, lost.key]).keys == [deleted.key]
+    assert succeeded_tasks.release_generated_keys(tenant.principal, [deleted.key, lost.key]).keys == [deleted.key]
     assert list(lost_tasks.missing([deleted, lost, pending])) == [lost, pending]
     assert (has_lost(deleted.task_id), has_lost(lost.task_id)) == (False, True)
 
@@ -176,7 +176,7 @@ def behind() -> list[str]:
 
 
 def test_kept_failures_do_not_hide_overdue_successes(tenant, in_days, monkeypatch):
-    monkeypatch.setattr(overdue, "READ_SIZES", (2,))
+    monkeypatch.setattr(batches, "READ_SIZES", (2,))
     for day, report in enumerate((Report.FAILED, Report.FAILED, Report.SUCCEEDED, Report.SUCCEEDED), start=1):
         in_days(day)
         finished(tenant, report)

@@ -14,7 +14,7 @@ from tasks_app import ids
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.upkeep import checks
-from tasks_app.domain.upkeep.key_ranks import RankWriter
+from tasks_app.domain.upkeep.fairness_keys import RankWriter
 from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.models import Task, TaskSequence

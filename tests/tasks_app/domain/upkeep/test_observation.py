@@ -11,7 +11,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from prometheus_client.parser import text_string_to_metric_families
 
-from tasks_app.api.metrics import ObservationCollector
+from tasks_app.api.views.service_views import ObservationCollector
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.upkeep import observation

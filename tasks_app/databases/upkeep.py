@@ -1,11 +1,11 @@
-"""Checks at startup that the database supports Orbit's guarantees: version, settings, tables and character set."""
+"""Checks the database at startup and refreshes its index statistics, through the `upkeep.py` of its engine."""
 
 import re
 from typing import Any
 
 import django
 from django.core.exceptions import ImproperlyConfigured
-from django.db import NotSupportedError
+from django.db import NotSupportedError, connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.backend import backend_of
@@ -41,3 +41,13 @@ def parse_version(text: str) -> tuple[int, ...]:
 
 def dotted(version: tuple[int, ...]) -> str:
     return ".".join(str(number) for number in version)
+
+
+class StatisticsRefresh:
+    def __init__(self) -> None:
+        # Only MySQL uses this. It is kept by database server, because one that takes over needs its own ANALYZE.
+        self._rows_when_analyzed: dict[tuple[str, str], int] = {}
+
+    def step(self) -> None:
+        tables = sorted(name for name in connection.introspection.django_table_names() if name.startswith("orbit_"))
+        backend_of(connection).upkeep.refresh_statistics(tables, self._rows_when_analyzed)

@@ -1,8 +1,6 @@
 """The base classes of Orbit's model admins. Their pages are read-only and never count the rows of a large table.
 
-Its pages are read-only and never count the rows of a large table.
-
-Their form is a `CreateForm`, and their target is None.
+An action that creates an object has a `CreateForm`, and its target is None.
 """
 
 import base64

@@ -1,9 +1,6 @@
 """The places where the SQL of the database engines differs, and builders for statements that they share.
 
 Most members return a fragment of SQL. `key` names one or more key columns. A *hint* here names the index to use.
-
-Nearly all of Orbit's values are NULL, integers, ids and names of states. The others remain parameters. A query is left
-alone unless its parameters are a list, and each of its `%` signs is the placeholder of one.
 """
 
 from abc import ABC, abstractmethod
@@ -241,6 +238,10 @@ def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tupl
 
 
 def with_plain_values(query: str, args: Parameters) -> tuple[str, Parameters]:
+    """Writes the values that need no escaping directly into a statement, which is several times faster than a driver.
+
+    Nearly all of Orbit's values are NULL, integers, ids and names of states. The others remain parameters.
+    """
     if type(args) is not list:
         return query, args
     each_percent_is_a_placeholder = query.count("%") == query.count("%s") == len(args)

@@ -3,10 +3,9 @@
 Calls *merge* if one task does their work: a call joins the unfinished task with its unique key, or replaces the
 unstarted one with its debounce key.
 
-A task stores its key as text, so a key needs no row. Both tables are written only while the queue's row is locked.
-
-A key has a `FairnessKey` row while it has its own settings or a hold, or has used part of its start rate. It has
-`KeyBacklog` rows while it has tasks that a worker could claim.
+A task stores its fairness key as text, so a key needs no row. It has a `FairnessKey` row while it has its own settings
+or a hold, or has used part of its start rate. It has `KeyBacklog` rows while it has tasks that a worker could claim.
+Both tables are written only while the queue's row is locked.
 """
 
 from django.db import models

@@ -1,4 +1,4 @@
-"""Models of what is stored alongside a task (idempotency records, events, audit entries and logs), and of its retention."""
+"""Models of what is stored alongside a task (idempotency records, events, audit entries, logs), and of retention."""
 
 from django.db import models
 from django.db.models import Q

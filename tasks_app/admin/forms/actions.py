@@ -1,8 +1,9 @@
 """Defines the actions of the admin site, and their forms.
 
-A submitted value whose digest is not in `shown` is the operator's edit. A stored value whose digest is not there is the
-other person's change. Of the three forms, `stale` is the one that was submitted, `current` has the stored values, and
-`merged` has those with the operator's edits on top.
+If somebody else saves while a form is open, the operator's edits are merged with their changes. A submitted value whose
+digest is not in `shown` is the operator's edit. A stored value whose digest is not there is the other person's change.
+Of the three forms, `stale` is the one that was submitted, `current` has the stored values, and `merged` has those with
+the operator's edits on top.
 """
 
 import hashlib

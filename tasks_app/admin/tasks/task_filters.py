@@ -1,11 +1,11 @@
-"""Defines the filters of the task list.
+"""Defines the filters of the task list, and the links that filter it by a tag.
 
 A scan could need many pages to reach a few old matches. So a filter also tells the list where to look, if it can: in
 one part of an index (`_in_index`), at IDs that it names (`mark_indexed`), or in a range of IDs (`within_keys`). An
 index is not used if it has too many matches to sort by ID for each page.
 
-A scan would be slow for a tag, so the filter reads the table of tags (`g` in SQL) instead. If a tag has too many tasks
-to list, `TaggedTasks` supplies their IDs page by page, narrowed by the other filters.
+The filter for a tag reads the table of tags (`g` in SQL). If a tag has too many tasks to list, `TaggedTasks` supplies
+their IDs page by page, narrowed by the other filters.
 """
 
 from abc import abstractmethod

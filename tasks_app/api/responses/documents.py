@@ -1,7 +1,8 @@
 """Turns domain objects into the JSON documents of the API, with one function for each kind of object.
 
-Payloads, results and errors need the permission to read, even in the response to a cancel. A task in the queue scope
-may have a parent or a plan outside it, and the IDs of such objects are left out.
+The `visible_` functions include only what the calling credential may see. Payloads, results and errors need the
+permission to read, even in the response to a cancel. A task in the queue scope may have a parent or a plan outside it,
+and the IDs of such objects are left out.
 """
 
 import json

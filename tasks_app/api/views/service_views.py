@@ -3,8 +3,8 @@
 Orbit's server answers two probes itself, without these views: `/healthz` always, and `/readyz` while it shuts down.
 
 An *observation* is a snapshot of all queues that a periodic job stores in the database, so a scrape never counts tasks.
-Every server exports the same snapshot: take `max` over servers, never `sum`. A *tier* here is one priority of a queue,
-and a *drift* is the error of a stored counter.
+Every server exports the same snapshot: take `max` over servers, never `sum`. A *drift* is the error of a stored
+counter.
 """
 
 import hmac

@@ -7,8 +7,9 @@ blocks the channel too, to spare the database.
 
 A token bucket limits each channel's rate. The row stores only the time at which it is full again, `refilled_at`.
 
-The server cannot describe *refusals*, the outbox entries that it has refused, because those are in the project's
-database. For them, the worker writes the text, and the server only decides whether an alert is due.
+A tenant's workers claim alerts too, and send them with their own mail settings. The server cannot describe *refusals*,
+the outbox entries that it has refused, because those are in the project's database. For them, the worker writes the
+text, and the server only decides whether an alert is due.
 """
 
 import hashlib

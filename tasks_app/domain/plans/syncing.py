@@ -3,10 +3,11 @@
 A rename creates a new plan, which inherits the pause and the fire times of the former one, its *predecessor*. The
 former plan's row stays, because the code of a rollback knows only the former name.
 
-During a deploy, its workers declare different sets. A set's age is the order in which Orbit first saw it, so restarting
-a worker with old code does not make its set newer.
+During a deploy, a source's workers declare different sets of plans, and the newest set that a running worker declares
+is in effect. A set's age is the order in which Orbit first saw it, so restarting a worker with old code does not make
+its set newer.
 
-The caller holds the lock on the namespace's row.
+Whoever changes the sets holds the lock on the namespace's row.
 """
 
 import hashlib

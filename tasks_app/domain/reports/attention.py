@@ -1,8 +1,6 @@
 """Finds what needs an operator's attention, and which queues have a backlog.
 
 Counts are capped at `COUNTED_MAX`, because a page must not count millions of rows.
-
-While a snapshot is open, the database keeps the index entries of deleted and changed rows, and claims must pass them.
 """
 
 from collections import Counter
@@ -294,7 +292,11 @@ def _summarize_holds(held: QuerySet[Any], names: Sequence[str]) -> AttentionSumm
 
 
 def old_snapshots(tenants: Tenants = None) -> AttentionSummary:
-    """Old snapshots slow every tenant, but only an operator of all tenants sees who holds them."""
+    """Reports the database snapshots that have been held for long enough to slow claims.
+
+    While one is open, the database keeps the index entries of deleted and changed rows, and claims must pass them.
+    That slows every tenant, but only an operator of all tenants sees who holds the snapshots.
+    """
     since = backend_of(connections[DATABASE]).upkeep.old_snapshots(seconds_ago(OLD_SNAPSHOT_SECONDS))
     names = sorted(since, key=lambda name: since[name]) if tenants is None else []
     return AttentionSummary(len(since), min(since.values(), default=None), tuple(names))

@@ -7,9 +7,8 @@ A priority is *starving* if one of its tasks has waited for `ORBIT_STARVATION_AL
 on purpose: its handler is paused, or its fairness key is paused or at a limit. Searching a whole queue
 (`_has_unblocked_task`) is slow, so one likely task from each group is tried first.
 
-Each count stops at `COUNTED_MAX`.
-
-A due task is either READY, or *waking*: still SCHEDULED, because no sweep has made it READY yet.
+A due task is either READY, or *waking*: still SCHEDULED, because no sweep has made it READY yet. The counts of due and
+retrying tasks stop at `COUNTED_MAX`.
 """
 
 import time

@@ -1,4 +1,4 @@
-"""Deletes the expired rows of one kind in batches that hold their locks only briefly, and tells whether any are overdue.
+"""Deletes the expired rows of one kind in batches that hold their locks only briefly, and finds overdue ones.
 
 
 Batches are timed with a `WorkClock`, which leaves out network round trips. A smaller batch needs just as many of them,

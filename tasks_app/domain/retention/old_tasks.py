@@ -1,8 +1,9 @@
 """Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
 
-A project has stored the ID of a tree's top, so the top stays while any descendant is live. The tasks below it are
-deleted as usual. Their descendants are then linked to the nearest remaining ancestor, so that a cancel still finds
-them, and their outcomes are added to their parents' counts. A job that continues forever therefore keeps only its top.
+A tree of tasks stays usable while parts of it are deleted (docs/internals/decisions/history.md). A project has stored
+the ID of a tree's top, so the top stays while any descendant is live. The tasks below it are deleted as usual. Their
+descendants are then linked to the nearest remaining ancestor, so that a cancel still finds them, and their outcomes are
+added to their parents' counts. A job that continues forever therefore keeps only its top.
 """
 
 from collections import Counter, defaultdict

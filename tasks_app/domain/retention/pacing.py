@@ -1,8 +1,6 @@
 """Decides how many rows a batch of retention reads and deletes, and how long to pause after it.
 
 A batch reads the clock after each chunk, so that it can commit early. Each size follows from the last measured speed.
-
-Retention uses it to time its batches, so that the latency of a distant database does not count as work.
 """
 
 import statistics
@@ -53,6 +51,8 @@ def pause_seconds(worked_seconds: float) -> float:
 
 
 class WorkClock:
+    """Measures how long database work takes, less one round trip for each statement that runs inside `counting`."""
+
     def __init__(self) -> None:
         self._round_trip_seconds = 0.0
         self._statements = 0

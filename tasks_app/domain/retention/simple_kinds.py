@@ -4,8 +4,9 @@ The table in `registry.py` has each kind's rule. A row of `Burst` (a debounce gr
 task with its key. A *merge* records the calls that share one task. A *span* is the time that one row of throughput
 covers, as (length, beginning).
 
-They lie among entries that stay much longer. So a stored position marks how far the log has been searched, and no entry
-is read twice. An entry whose task is still unfinished at that time stays as long as the rest of the log.
+The audit entries of submissions can be deleted before the rest of the audit log, but they lie among entries that stay
+much longer. So a stored position marks how far the log has been searched, and no entry is read twice. An entry whose
+task is still unfinished at that time stays as long as the rest of the log.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Periodic work for fairness keys: removes the rows of idle keys, corrects the backlog rows, and stores the keys' order.
+"""Periodic work for fairness keys: removes idle keys' rows, corrects the backlog rows, and stores the keys' order.
 
 Backlog rows can go wrong in three ways. A row outlasts its tasks, for example when they begin to wait for a resource
 key. A node crashes before it has written a share. Or tasks have no row, because they were changed outside the ledger.
@@ -226,6 +226,8 @@ def _tasks() -> QuerySet[Task]:
 
 
 class RankWriter:
+    """Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`)."""
+
     def __init__(self) -> None:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 

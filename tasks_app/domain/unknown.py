@@ -24,6 +24,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.ledger.restored import HAS_EARLIER_DOUBT
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.reconciliation import RECONCILE, Decision, Verdict, add_decision, reconcile
 from tasks_app.domain.core.records import rows
@@ -62,6 +63,11 @@ class Cause(StrEnum):
     TIMEOUT = "TIMEOUT"  # one for each handler
     REPORTED = "REPORTED"  # the task raised Unknown, or ended with an open step; one for each handler
     RESTORED = "RESTORED"  # the database was restored from a backup; one for the namespace
+    BEFORE_BACKUP = "BEFORE_BACKUP"  # like RESTORED, but the task was already UNKNOWN or running in the backup
+
+    @property
+    def is_restore(self) -> bool:
+        return self in (Cause.RESTORED, Cause.BEFORE_BACKUP)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +95,7 @@ class UnknownTask:
     def incident_id(self) -> str:
         if self.cause is Cause.WORKER_LOST:
             origin = self.session_id
-        elif self.cause is Cause.RESTORED:
+        elif self.cause.is_restore:
             origin = ""
         else:
             origin = self.handler
@@ -140,8 +146,10 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
     columns += ["needs_person", "inquiry__due_at", "inquiry__asked_at", "loss", "is_sensitive"]
+    columns += ["has_earlier_doubt", "restored_at", "last__started_at"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
     annotated = annotated.annotate(loss=Case(When(last__state=AttemptState.LOST, then=F("last__error"))))
+    annotated = annotated.annotate(has_earlier_doubt=Case(When(HAS_EARLIER_DOUBT, then=True), default=False))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:
         page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
@@ -152,8 +160,8 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
 
 
 def _unknown_task(namespace_id: str, row: Mapping[str, Any]) -> UnknownTask:
-    cause = _cause(row["error_code"], row["last__state"])
-    has_attempt = cause is not Cause.RESTORED  # The attempt in question, if any, was lost in the restore.
+    cause = _cause(row)
+    has_attempt = not cause.is_restore  # The attempt in question, if any, was lost in the restore.
     attempt_ended_at = row["last__finished_at"] if has_attempt else None
     since = from_datetime(attempt_ended_at or row["updated_at"])
     left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
@@ -189,13 +197,21 @@ def _left_to_person_at(due_at: datetime | None, asked_at: datetime | None) -> in
     return 0 if asked_at is None else from_datetime(asked_at)
 
 
-def _cause(error_code: str | None, attempt_state: str | None) -> Cause:
+def _cause(row: Mapping[str, Any]) -> Cause:
+    error_code, attempt_state = row["error_code"], row["last__state"]
     # Only a restore can make a task UNKNOWN that has no attempt.
     if attempt_state is None or error_code == Cause.RESTORED:
-        return Cause.RESTORED
+        return Cause.BEFORE_BACKUP if row["has_earlier_doubt"] or _was_running_in_backup(row) else Cause.RESTORED
     if error_code == ATTEMPT_TIMEOUT:
         return Cause.TIMEOUT
     return Cause.WORKER_LOST if attempt_state == AttemptState.LOST else Cause.REPORTED
+
+
+def _was_running_in_backup(row: Mapping[str, Any]) -> bool:
+    if reported_loss(row["loss"]).get("code") != Cause.RESTORED or row["restored_at"] is None:
+        return False
+    # An attempt that starts after the recovery ends with that code too, if it reaches a step that may have run.
+    return bool(row["last__started_at"] < row["restored_at"])
 
 
 def resolve_together(

@@ -16,7 +16,7 @@ class UnknownTask(RawModel):
     queue_id: Id
     handler: str
     incident_id: Id
-    cause: str  #: WORKER_LOST, TIMEOUT, REPORTED or RESTORED
+    cause: str  #: WORKER_LOST, TIMEOUT, REPORTED, RESTORED or BEFORE_BACKUP
     since: datetime
     has_open_step: bool
     needs_operator: bool  #: False while Orbit is still finding out the outcome itself

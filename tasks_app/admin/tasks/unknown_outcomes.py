@@ -40,6 +40,7 @@ _CAUSES: Final = {
     Cause.TIMEOUT: _("These tasks exceeded their timeout"),
     Cause.REPORTED: _("These tasks reported an unknown outcome, or failed in an open step"),
     Cause.RESTORED: _("These tasks may have run before the database was restored"),
+    Cause.BEFORE_BACKUP: _("These tasks had started before the backup, and may also have run after it"),
 }
 
 

@@ -36,6 +36,7 @@ _CAUSES: Final = {
     Cause.TIMEOUT: "the task did not stop at its timeout",
     Cause.REPORTED: "the task could not tell whether it took effect",
     Cause.RESTORED: "the database was restored from a backup",
+    Cause.BEFORE_BACKUP: "the task had started before the backup from which the database was restored",
 }
 
 GROUPS_MAX: Final = 100  # combinations of lane, handler and tier that are examined in a queue

@@ -27,6 +27,7 @@ from tasks_app.domain.plans import firing
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.detection import has_lost
+from tasks_app.domain.unknown import open_incidents
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.errors import FailedPrecondition, InvalidArgument
 from tasks_app.instants import format_rfc3339
@@ -122,6 +123,37 @@ def test_a_doubt_from_before_the_backup_stays_visible(tenant, code):
     assert is_in_doubt(doubted) and "already unknown before the backup" in error["message"]
     assert error.get("cause") == original
     assert_sound()
+
+
+def incidents(tenant) -> dict[str, set[str]]:
+    found = open_incidents([tenant.namespace_id])
+    return {incident.cause: {task.task_id for task in incident.tasks} for incident in found}
+
+
+def test_tasks_that_may_have_taken_effect_before_the_backup_have_their_own_incident(tenant):
+    lost, reported, running, retried = (f.running(tenant) for _ in range(4))
+    f.lose(lost)
+    f.finish(reported, Report.UNKNOWN, error_code="NO_ANSWER")
+    f.lose(retried)
+    f.reconcile(tenant, retried, Decision.RETRY)
+    waiting = f.submit(tenant)
+
+    recover()
+
+    assert incidents(tenant) == {
+        "BEFORE_BACKUP": {f.id_of(lost), f.id_of(reported), f.id_of(running)},
+        "RESTORED": {f.id_of(retried), waiting},
+    }
+
+
+def test_a_step_that_is_reached_after_the_restore_is_in_doubt_only_because_of_it(tenant):
+    f.step(inside := f.running(tenant, retry=SAFE), "pay", StepEvent.BEGUN)
+    before = f.running(tenant, retry=SAFE)
+    recover_and_resume()
+
+    f.step(next_attempt(tenant), "pay", StepEvent.BEGUN)
+
+    assert incidents(tenant) == {"BEFORE_BACKUP": {f.id_of(inside)}, "RESTORED": {f.id_of(before)}}
 
 
 @pytest.mark.parametrize("options", [{}, {"retry": SAFE}])

@@ -4,7 +4,6 @@ A marked task that must not run twice becomes UNKNOWN. One that is safe to repea
 beforehand whether it has steps or children that must not run twice, so it asks about each when the task reaches it.
 """
 
-import json
 from typing import Final
 
 from django.db.models import Q
@@ -19,8 +18,13 @@ from tasks_app.rules.restores import RESTORED
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryMode, Steps, TaskState
 
 _MESSAGE: Final = "the database was restored from a backup, and this {} may have run after the backup was made"
+# Stored errors are recognized by this message, so it must not change.
 _EARLIER_DOUBT_MESSAGE: Final = (
     "the outcome was already unknown before the backup was made, and the task may also have run after it"
+)
+# Matches the tasks that were UNKNOWN in the backup. An error's JSON text begins with its code and message.
+HAS_EARLIER_DOUBT: Final = Q(
+    error_code=RESTORED, error__startswith=error_json(RESTORED, _EARLIER_DOUBT_MESSAGE).removesuffix("}")
 )
 
 
@@ -53,8 +57,9 @@ def _error_with_earlier_doubt(row: TaskRow, step_details: str | None) -> str:
 
     The task needs a new error, because an operator may have retried it after the backup.
     """
-    earlier = Task.objects.values_list("error", flat=True).get(pk=row.task_id)
-    if earlier is not None and json.loads(earlier, parse_int=str).get("message") == _EARLIER_DOUBT_MESSAGE:
+    task = Task.objects.filter(pk=row.task_id)
+    earlier = task.values_list("error", flat=True).get()
+    if earlier is not None and task.filter(HAS_EARLIER_DOUBT).exists():
         return earlier
     return error_json(RESTORED, _EARLIER_DOUBT_MESSAGE, step_details, cause=earlier)
 

@@ -15,7 +15,7 @@ could repeat them.
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import groupby, islice
+from itertools import groupby, islice, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -126,7 +126,7 @@ def _recover_batch(
 ) -> dict[str, Fate | OrbitError]:
     principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
     outcomes: dict[str, Fate | OrbitError] = {}
-    submissions = []
+    submissions: list[Submission] = []
     for entry in batch:
         try:
             fate = _fate(period, entry)
@@ -219,8 +219,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
 
     An UNKNOWN task loses its debounce key. Otherwise a later call could replace it, although it may have run.
     """
-    # Orbit accepts a child only while its parent's attempt runs, and that has ended. So the task gets no parent.
-    request = structs.replace(original.request, parent_task_id=None, parent_fencing_token=None, undo=False)
+    request = original.request
     if fate is Fate.UNKNOWN:
         request = structs.replace(request, debounce=None)
     if entry.from_acceptance and request.debounce is None:
@@ -255,13 +254,26 @@ def _with_original_times(request: SubmitRequest, entry: Entry, now_us: int) -> S
 def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:
     refusals = {}
     while submissions:
-        outcomes = accept_some(principal, submissions)  # handles only as many as fit into one transaction
+        # A child begins a transaction, because its parent may be among the submissions before it.
+        first, *others = submissions
+        without_parents = takewhile(lambda other: other.request.parent_task_id is None, others)
+        together = [_without_missing_parent(principal, first), *without_parents]
+        outcomes = accept_some(principal, together)  # handles only as many as fit into one transaction
         crash_points.point("recovery.committed")
         for submission, outcome in zip(submissions, outcomes, strict=False):
             if isinstance(outcome, OrbitError):
                 refusals[submission.key] = outcome
         submissions = submissions[len(outcomes) :]
     return refusals
+
+
+def _without_missing_parent(principal: Principal, submission: Submission) -> Submission:
+    """A child returns without a parent if the restore has lost that one, and no outbox has it."""
+    parent_id = submission.request.parent_task_id
+    if parent_id is None or Task.objects.filter(pk=parent_id, namespace_id=principal.namespace_id).exists():
+        return submission
+    request = structs.replace(submission.request, parent_task_id=None, parent_fencing_token=None, undo=False)
+    return replace(submission, request=request)
 
 
 def recover_scheduled_runs(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:

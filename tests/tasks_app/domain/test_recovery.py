@@ -29,6 +29,7 @@ from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.detection import has_lost
 from tasks_app.domain.unknown import open_incidents
 from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.domain.workflows import children
 from tasks_app.errors import FailedPrecondition, InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task, TaskTag
@@ -258,6 +259,47 @@ def test_the_unsafe_descendants_of_a_repeated_task_are_in_doubt_when_they_are_du
     f.come_due(delayed)
     assert all(map(is_in_doubt, (child, delayed, grandchild)))
     assert f.state(f.submit_child(tenant, f.running(tenant))) is S.READY
+    assert_sound()
+
+
+def child_entry(key: str, parent_id: str, **members) -> ExportedEntry:
+    """What `outbox.submit(key, context.child(...))` writes."""
+    return entry(key, parent_task_id=parent_id, parent_fencing_token="1", **members)
+
+
+@pytest.mark.parametrize("is_parent_lost", [False, True])
+def test_a_lost_child_returns_to_its_parent(tenant, outbox, is_parent_lost):
+    inherited = {"priority": 7, "fairness_key": "customer", "sensitive": True}
+    lost = [entry("parent", retry=RETRY, **inherited)] if is_parent_lost else []
+    parent_id = lost[0].task_id if lost else f.submit(tenant, retry=SAFE, **inherited)
+    child = child_entry("child", parent_id)
+
+    recover(outbox(*lost, child))
+
+    row = f.row(child.task_id)
+    assert (row.parent_task_id, row.priority, row.fairness_key, row.is_sensitive) == (parent_id, 7, "customer", True)
+    assert children.count_unfinished(parent_id).unknown == 1
+    assert relay(tenant, child) == child.task_id
+    assert_sound()
+
+
+def test_a_parent_waits_for_its_lost_child_that_was_not_due(tenant, outbox):
+    parent_id = f.submit(tenant, retry=SAFE)
+    child = child_entry("child", parent_id, delay_ms=7_200_000)
+    recover_and_resume(outbox(child))
+
+    f.wait(f.run_one(tenant), children=True)
+    f.come_due(child.task_id)
+
+    assert (f.state(parent_id), f.state(child.task_id)) == (S.SCHEDULED, S.READY)
+
+
+def test_a_lost_child_returns_alone_if_its_namespace_lacks_the_parent(outbox):
+    orphans = [child_entry("gone", "0" * 32), child_entry("foreign", f.submit(f.make_tenant()))]
+
+    recover(outbox(*orphans))
+
+    assert [f.row(one.task_id).parent_task_id for one in orphans] == [None, None]
     assert_sound()
 
 

@@ -189,7 +189,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     debounce_group = snapshot.debounce_groups.open_for(request)
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), debounce_group))
     _require_parent_in_scope(snapshot, request)
-    parent = _require_running_parent(tx, snapshot, request)
+    parent = _require_running_parent(tx, snapshot, submission)
     inherited = new_children.match(tx, snapshot.principal, parent, submission)
     if inherited.receipt is not None:
         return Accepted(inherited.receipt, task=None)
@@ -237,7 +237,8 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
         token = min(int(submission.request.restore_token), tx.now_us)
         return replace(submission, restored_at=max(token, submission.restored_at))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")
-    if parent is None or parent.restored_at is None:
+    # A recovery has already decided whether a lost child may have run.
+    if parent is None or parent.restored_at is None or submission.recovered_id is not None:
         return submission
     return replace(submission, restored_at=parent.restored_at)
 
@@ -297,10 +298,13 @@ def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None
         raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
 
 
-def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) -> TaskRow | None:
+def _require_running_parent(tx: Tx, snapshot: Snapshot, submission: Submission) -> TaskRow | None:
+    request = submission.request
     if request.parent_task_id is None:
         return None
     parent = snapshot.parents.get(request.parent_task_id)
+    if parent is not None and submission.recovered_id is not None:
+        return parent  # The restore has erased the attempt that submitted the child.
     if parent is None or not _may_publish(tx, snapshot.principal, parent, request):
         reason = "is not the current token of a running parent"
         message = "the parent is not running under this fencing token"

@@ -78,3 +78,10 @@ def test_the_command_line_loads_the_worker_only_to_run_it():
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
 
     assert loaded.isdisjoint({"orbit_sdk.app", "orbit_sdk.worker.session", "orbit_sdk.worker.handling", "websockets"})
+
+
+@pytest.mark.parametrize("name", ["celery.command", "celery.control", "celery.transport", "django.backend", "sentry"])
+def test_what_settings_and_the_celery_program_load_needs_no_models(name):
+    program = f"import orbit_sdk.contrib.{name}, django.apps; print(django.apps.apps.loading)"
+
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False"]

@@ -16,9 +16,9 @@ from django.apps import apps
 from django.db import Error as DatabaseError
 from django.db import OperationalError, close_old_connections, connections
 
-from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import sparing_first_check
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
+lazy from orbit_sdk.contrib.django.outbox import entries  # Celery may load this before the models.
 
 _UNDEFINED = ("42P01", "42703", 1146, 1054)  # the codes for a missing table or column, in PostgreSQL and in MySQL
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")

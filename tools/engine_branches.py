@@ -15,7 +15,7 @@ EXEMPT = (
     "*/migrations/*",
     "orbit_project/config/*",  # chooses the engine
     # These run on a project's own database.
-    "orbit_project/serving/outboxes/*",
+    "orbit_project/serving/outboxes.py",
     "tasks_app/contract/*",
 )
 

@@ -24,7 +24,7 @@ from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
-from workers_app import session_checks, telemetry
+from workers_app import telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher
 from workers_app.claiming.new_work import ClaimsForNewWork
@@ -35,11 +35,11 @@ from workers_app.connections.connection import Transport, WorkerConnection
 from workers_app.connections.inquiry_messages import undeclared_subjects
 from workers_app.connections.session import Session
 from workers_app.database_clock import DatabaseClock
-from workers_app.event_queries import Interest
-from workers_app.event_tail import EventTail
+from workers_app.event_tail import EventTail, Interest
 from workers_app.hint_relay import HintRelay
 from workers_app.protocol.closing import CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
+from workers_app.sessions import SEEN_EVERY_SECONDS, Connected, WatchReport, watch
 from workers_app.yields import Yields
 
 TICK_SECONDS = 0.1
@@ -334,9 +334,7 @@ class WorkersHub:
 
     async def _watch(self) -> None:
         connected = [
-            session_checks.Connected(
-                connection.connection_id, connection.principal.credential_id, connection.session.offers.claimant
-            )
+            Connected(connection.connection_id, connection.principal.credential_id, connection.session.offers.claimant)
             for connection in self._connections.values()
             if connection.session is not None and not connection.is_disconnected
         ]
@@ -349,21 +347,19 @@ class WorkersHub:
             await _apply_report(connection, report)
         await self._close_undeclared_inquiries(report)
 
-    async def _check_sessions(self, connected: list[session_checks.Connected]) -> session_checks.WatchReport:
+    async def _check_sessions(self, connected: list[Connected]) -> WatchReport:
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
         # A check runs once a second.
-        mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
+        mark_seen = self._watch_count % SEEN_EVERY_SECONDS == 0
         # Due inquiries are read on every check if a worker can answer them. Otherwise they can only be closed, which is
         # not urgent.
         looks_for_inquiries = (
             mark_seen or self._just_closed_inquiries or any(session.inquiries.is_enabled for session in sessions)
         )
         return await self.watch_pool.run(
-            lambda: session_checks.watch(
-                connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=looks_for_inquiries
-            )
+            lambda: watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=looks_for_inquiries)
         )
 
     def _catch_up_on_events(self, newest_event_id: str) -> None:
@@ -374,14 +370,14 @@ class WorkersHub:
             self.pace.request_read()
             self._tick_timer.hurry()
 
-    async def _close_undeclared_inquiries(self, report: session_checks.WatchReport) -> None:
+    async def _close_undeclared_inquiries(self, report: WatchReport) -> None:
         subjects = undeclared_subjects(report.due_inquiries, [session.inquiries for session in self._sessions()])
         self._just_closed_inquiries = bool(subjects)
         if subjects:
             await self.watch_pool.run(lambda: asking.close_undeclared(subjects))
 
 
-async def _apply_report(connection: WorkerConnection, report: session_checks.WatchReport) -> None:
+async def _apply_report(connection: WorkerConnection, report: WatchReport) -> None:
     if connection.session is None:
         return
     connection.session.announce_inquiries(report.due_inquiries)

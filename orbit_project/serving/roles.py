@@ -12,6 +12,7 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX, NODE_MESSAGE_BYTES_MAX
 from lifecycle_app.node_part import LifecyclePart
 from orbit_project.event_protocol import EVENTS_PATH
+from orbit_project.serving import outboxes as outbox_relay
 from orbit_project.serving import server_limits
 from orbit_project.serving.admission import Throttle
 from orbit_project.serving.front.long_poll_changes import changed
@@ -27,10 +28,9 @@ from orbit_project.serving.maintenance import (
     ranking,
 )
 from orbit_project.serving.node import Node, Part, new_api_pool
-from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.processes import metrics
+from orbit_project.serving.server_limits import connections_allowed
 from orbit_project.serving.sockets.daphne_server import AsgiApplication
-from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from orbit_project.serving.subscriptions.consumer import EventConsumer
 from orbit_project.serving.subscriptions.subscribers import Subscribers
 from tasks_app import limits

@@ -3,6 +3,8 @@
 These are the only limits on the resources that a client can hold before it is authenticated.
 """
 
+import resource
+
 from tasks_app.limits import KIB
 
 # -- Connections, HTTP and WebSocket together
@@ -44,6 +46,22 @@ SUBSCRIBERS_MAX = 256
 THROTTLED_MAX = 256
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8
 
+# -- File descriptors
+DESCRIPTORS_RESERVED = 256  # for databases, logs, listening sockets: never given to connections
+SHARE_MIN = 16
+
 assert HEAD_SECONDS < REQUEST_SECONDS
 assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES
 assert 2 * SUBSCRIBERS_MAX <= LONG_POLLS_MAX, "every subscriber must be able to wait"
+
+
+def connections_allowed(wanted: int, *, others: int = 0) -> int:
+    """Raises the limit on open files, and returns this listener's share. `others` is what other listeners need."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = wanted + others + DESCRIPTORS_RESERVED
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        soft = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    if soft == resource.RLIM_INFINITY or soft >= needed:
+        return wanted
+    return max(SHARE_MIN, wanted * (soft - DESCRIPTORS_RESERVED) // (wanted + others))

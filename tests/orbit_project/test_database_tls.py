@@ -12,7 +12,7 @@ from django.db.utils import ConnectionHandler
 from orbit_project.config.configuration import load
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.databases import database_settings
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from tests.support.certificates import CertificateAuthority
 from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
 from tests.support.server import manage

@@ -12,7 +12,7 @@ import pytest
 
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from tasks_app.models import Namespace, Task
 from tests.support.api import Api, task_request
 from tests.support.databases import connect

@@ -6,7 +6,7 @@ from django.db import transaction
 from django.test import Client
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import Debounce, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries, tag_cancels

@@ -19,7 +19,7 @@ PURE = (
     "tasks_app/rules/endings.py",
     "workers_app/claiming/scheduler.py",
     "workers_app/claiming/pacing.py",
-    "workers_app/claiming/pending_requests.py",
+    "workers_app/claiming/waitlists.py",
     "workers_app/claiming/waitlists.py",
     "workers_app/claiming/tier_shares.py",
     "workers_app/protocol",

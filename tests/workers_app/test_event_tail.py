@@ -12,8 +12,7 @@ from tests.support.domain.query_costs import assert_not_more, statements, work_o
 from tests.support.domain.table_statistics import analyze_tables, misleading_statistics  # noqa: F401
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
-from workers_app.event_queries import BUSY_EVENTS, ROWS_MAX, Interest, read_matching
-from workers_app.event_tail import EventTail
+from workers_app.event_tail import BUSY_EVENTS, ROWS_MAX, EventTail, Interest, read_matching
 
 
 @pytest.fixture

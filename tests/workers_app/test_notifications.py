@@ -130,7 +130,7 @@ def test_a_task_and_its_cancellation_reach_a_quiet_server(server, tenant) -> Non
 def test_a_task_reaches_the_idle_worker_of_a_busy_server_before_its_tick(server, tenant, monkeypatch) -> None:
     server.listen()
     server.serve()
-    monkeypatch.setattr("workers_app.event_queries.BUSY_EVENTS", 1)
+    monkeypatch.setattr("workers_app.event_tail.BUSY_EVENTS", 1)
     monkeypatch.setattr("workers_app.event_tail.LOOK_BACK_US", 60_000_000)
     monkeypatch.setattr("workers_app.hub.TICK_SECONDS", HOUR)
     factories.submit(tenant, delay_ms=HOUR * 1000)

@@ -17,10 +17,9 @@ from tests.support.workers.sessions import change, open_session
 from tests.tasks_app import factories
 from tests.tasks_app.concurrency import connect_outside
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
-from workers_app import session_checks, sessions
+from workers_app import sessions
 from workers_app.models import WorkerSession
-from workers_app.session_checks import Connected
-from workers_app.sessions import OpenedSession
+from workers_app.sessions import Connected, OpenedSession
 
 
 def reserved(tenant: Tenant) -> tuple[OpenedSession, Offer]:
@@ -122,8 +121,8 @@ def connected(opened: OpenedSession, tenant: Tenant, *, connection_id: str = "c"
     )
 
 
-def watch(*who: Connected, queues: tuple[str, ...] = (), mark_seen: bool = False) -> session_checks.WatchReport:
-    return session_checks.watch(who, reserved_queues=queues, mark_seen=mark_seen)
+def watch(*who: Connected, queues: tuple[str, ...] = (), mark_seen: bool = False) -> sessions.WatchReport:
+    return sessions.watch(who, reserved_queues=queues, mark_seen=mark_seen)
 
 
 def test_watch_finds_connections_that_no_longer_speak_for_their_session(tenant: Tenant) -> None:
@@ -173,7 +172,7 @@ def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
 def test_watch_takes_one_read_while_nothing_happens(tenant: Tenant) -> None:
     one = connected(open_session(tenant), tenant)
     with statements() as sent:
-        session_checks.watch([one], reserved_queues=(), mark_seen=False, inquiries=True)
+        sessions.watch([one], reserved_queues=(), mark_seen=False, inquiries=True)
     assert len(sent) <= 1, sent
 
 

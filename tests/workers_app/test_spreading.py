@@ -11,8 +11,16 @@ from tests.support.fixtures import RunningOrbit, Site
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving, task_id
 from tests.workers_app.scheduling import claimant
-from workers_app.claiming.peers import Demand, Peers, Slots
-from workers_app.claiming.spreading import BACKLOG_SECONDS, SUSPENSION_SECONDS, Spreading, even_share, prefetch_share
+from workers_app.claiming.spreading import (
+    BACKLOG_SECONDS,
+    SUSPENSION_SECONDS,
+    Demand,
+    Peers,
+    Slots,
+    Spreading,
+    even_share,
+    prefetch_share,
+)
 
 Servers = tuple[RunningOrbit, RunningOrbit]
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.in_turn import in_turn
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Frame, Node, Worker, serving, task_id
-from workers_app.event_queries import BUSY_EVENTS
+from workers_app.event_tail import BUSY_EVENTS
 
 pytestmark = pytest.mark.each_engine
 

@@ -25,12 +25,11 @@ from tasks_app.states import Policy
 from workers_app import telemetry
 from workers_app.background import Background
 from workers_app.claiming.last_claims import LastClaims
-from workers_app.claiming.peers import Peers
 from workers_app.claiming.registrations import Registration, WorkerConnection
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
-from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Races, SilentWorkerFilter, Spreading
+from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Peers, Races, SilentWorkerFilter, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
-from workers_app.event_queries import Interest
+from workers_app.event_tail import Interest
 
 # The throttle, which calls the function once the application may claim again.
 Admit = Callable[[str, Callable[[], None]], object]

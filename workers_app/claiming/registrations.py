@@ -7,9 +7,8 @@ from typing import Protocol
 from tasks_app.domain.core.claims.values import Allocate, ClaimRequest, Offer, Share, UnsafeStarts
 from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.rules.attempt_items import Claimant, Starter
-from workers_app.claiming.peers import Slots
 from workers_app.claiming.scheduler import ClaimTurn
-from workers_app.claiming.spreading import SilentWorkerFilter, Spreading
+from workers_app.claiming.spreading import SilentWorkerFilter, Slots, Spreading
 
 
 class WorkerConnection(Protocol):

@@ -21,9 +21,8 @@ from itertools import count
 from tasks_app.limits import EMPTY_ANSWERS_MAX
 from tasks_app.rules.attempt_items import Claimant
 from workers_app.claiming.pacing import Pacer
-from workers_app.claiming.pending_requests import PendingRequests
 from workers_app.claiming.rounds import Announced, ApplicationRoundRobin, Connection, Pacing, RequestState, Waitlist
-from workers_app.claiming.waitlists import Location, Waitlists
+from workers_app.claiming.waitlists import Location, PendingRequests, Waitlists
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from django.core.management.base import BaseCommand
 from lifecycle_app.domain.ownership import new_process_owner
 from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
+from orbit_project.serving import outboxes as outbox_relay
 from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops, naming
-from orbit_project.serving.outboxes import relay as outbox_relay
 from tasks_app.contract.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard

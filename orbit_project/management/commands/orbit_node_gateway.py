@@ -13,7 +13,7 @@ from lifecycle_app.maintenance import NODES
 from lifecycle_app.node_part import LifecyclePart
 from orbit_project.config.configuration import default_node_id
 from orbit_project.config.setting_values import Address, parse_address
-from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from orbit_project.serving.server_limits import connections_allowed
 from tasks_app.contract.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard

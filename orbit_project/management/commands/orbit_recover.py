@@ -19,7 +19,7 @@ from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
 from lifecycle_app.models import OperationIntent, StorageNode
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from tasks_app import ids
 from tasks_app.contract.fingerprints import OUTBOX_VARIABLE
 from tasks_app.contract.outbox.exports import ExportedEntry, read_export

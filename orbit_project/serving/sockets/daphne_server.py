@@ -26,7 +26,7 @@ from orbit_project.config.configuration import Configuration
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http import refusals
 from orbit_project.serving.processes.supervisor import Receiver
-from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from orbit_project.serving.server_limits import connections_allowed
 from orbit_project.serving.sockets.http_channel import OrbitChannel, OrbitRequest
 from orbit_project.serving.sockets.library_hooks import require_hooks
 from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory

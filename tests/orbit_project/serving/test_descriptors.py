@@ -14,7 +14,7 @@ ASK = """
 import resource, sys
 soft, hard, wanted, beside = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from orbit_project.serving.server_limits import connections_allowed
 print(connections_allowed(wanted, others=beside), resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 """
 

@@ -11,8 +11,8 @@ from django.db.backends.utils import CursorWrapper
 
 from orbit_project.config.database_urls import DatabaseUrl
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes import relay as node_relay
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving import outboxes as node_relay
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox

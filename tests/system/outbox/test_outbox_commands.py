@@ -13,7 +13,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes import relay as node_relay
+from orbit_project.serving import outboxes as node_relay
 from orbit_sdk import AlreadyExists, ApiError, FailedPrecondition, InvalidRequest, SubmitTask
 from orbit_sdk.contract.outbox.rows import Answer
 from orbit_sdk.contrib.django import relay

@@ -11,7 +11,7 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models.signals import post_delete
 from django.utils import timezone
 
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import Debounce, SubmitTask
 from orbit_sdk.contract.outbox.pruning import KEPT
 from orbit_sdk.contract.outbox.relay import ORDERS

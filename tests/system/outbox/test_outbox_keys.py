@@ -12,7 +12,7 @@ from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes import relay as node_relay
+from orbit_project.serving import outboxes as node_relay
 from orbit_sdk import Debounce, SubmitTask
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.contract.outbox.pruning import KEPT

@@ -6,7 +6,7 @@ import pytest
 from django.db.models import F
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import NotFound
 from orbit_sdk.contract.idempotency_keys import is_outbox_key
 from orbit_sdk.contract.outbox import pruning

@@ -11,9 +11,9 @@ from django.utils import timezone
 
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes import forms as outbox_forms
-from orbit_project.serving.outboxes import relay as node_relay
-from orbit_project.serving.outboxes import wakeups as outbox_wakeups
+from orbit_project.serving import outboxes as node_relay
+from orbit_project.serving import outboxes as outbox_forms
+from orbit_project.serving import outboxes as outbox_wakeups
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.models import OutboxEntry

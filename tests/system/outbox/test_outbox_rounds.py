@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.contrib.django.models import OutboxEntry

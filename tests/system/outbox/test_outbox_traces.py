@@ -8,7 +8,7 @@ import pytest
 from opentelemetry import trace
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import BatchItem, OrbitClient, SubmitTask, Worker
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches

@@ -15,7 +15,7 @@ from django.utils import timezone
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contract.outbox.pruning import KEPT
 from orbit_sdk.contrib.django.models import OutboxEntry

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.relay import Outbox
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as _
 
 from orbit_sdk.contract.celery_calls import MESSAGE_MARK, SHOWN_MARK, hides_arguments
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.server.mounts import mounted_path, mounts
+from orbit_sdk.contrib.django.server.links import mounted_path, mounts
 from orbit_sdk.contrib.django.site import outbox_list
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.names import is_id

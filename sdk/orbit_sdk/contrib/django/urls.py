@@ -2,7 +2,7 @@
 
 from django.urls import path, re_path
 
-from orbit_sdk.contrib.django.server.mounts import APP_NAME
+from orbit_sdk.contrib.django.server.links import APP_NAME
 from orbit_sdk.contrib.django.site.views import leave, serve
 
 app_name = APP_NAME

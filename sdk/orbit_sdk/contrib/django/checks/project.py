@@ -27,8 +27,7 @@ from orbit_sdk.contrib.django.defining.options import options_of, setting_errors
 from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
-from orbit_sdk.contrib.django.server.links import advice_for_links
-from orbit_sdk.contrib.django.server.mounts import has_project_login, mounts
+from orbit_sdk.contrib.django.server.links import advice_for_links, has_project_login, mounts
 from orbit_sdk.contrib.django.sharing.destinations import main_policy, orbit_backends
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask

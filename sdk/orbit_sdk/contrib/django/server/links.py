@@ -1,26 +1,29 @@
-"""Finds the address at which operators open Orbit's admin site, for links in mail and logs.
+"""Finds where the project mounts Orbit's admin site, and the address at which operators open it.
 
-Call these functions in the main thread, because Django sets the script prefix only there.
+Build links for mail and logs in the main thread, because Django sets the script prefix only there.
 """
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+from django.apps import apps
 from django.conf import settings
 from django.http.request import validate_host
-from django.urls import NoReverseMatch, get_script_prefix, reverse
+from django.urls import NoReverseMatch, URLResolver, get_resolver, get_script_prefix, get_urlconf, reverse
 from django.utils.translation import get_supported_language_variant
 
-from orbit_sdk.contrib.django.server.mounts import has_project_login, mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
+from orbit_sdk.contrib.django.sharing.destinations import destination_of
 
 _RUNSERVER_ORIGIN = "http://127.0.0.1:8000"
 # Matches a public domain name, but not a wildcard pattern, an IP address or the name of a container.
 _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]*", re.IGNORECASE)
+
+APP_NAME = "orbit_site"
 
 
 def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
@@ -113,3 +116,46 @@ def _in_served_language(path: str) -> str:
         with suppress(LookupError):  # LANGUAGES has no such language, which Django's own check reports.
             return root + get_supported_language_variant(code) + path.removeprefix(root + code)
     return path
+
+
+class Mount(NamedTuple):
+    path: str  # such as "/orbit/"
+    namespace: str
+    alias: str | None  # in TASKS; None for the main backend
+
+
+def has_project_login() -> bool:
+    """Whether the project has `django.contrib.auth`. Without it, a mount only points to the server's own login."""
+    return apps.is_installed("django.contrib.auth")
+
+
+def mounted_path(alias: str | None) -> str | None:
+    """An `alias` of None means the main backend."""
+    if not has_project_login():
+        return None
+    for mount in mounts():
+        # Aliases with the same connection to Orbit have the same destination, and so share a site.
+        if destination_of(mount.alias) == destination_of(alias):
+            return mount.path
+    return None
+
+
+def mounts() -> Iterator[Mount]:
+    """Yield the mounts that have a fixed path."""
+    if not getattr(settings, "ROOT_URLCONF", None):
+        return
+    for namespace, alias in _mounts(get_resolver(get_urlconf()), "", None):
+        try:
+            yield Mount(reverse(f"{namespace}index"), namespace.removesuffix(":"), alias)
+        except NoReverseMatch:  # The path of the `include()` has parameters.
+            continue
+
+
+def _mounts(resolver: URLResolver, namespace: str, alias: str | None) -> Iterator[tuple[str, str | None]]:
+    namespace += f"{resolver.namespace}:" if resolver.namespace else ""
+    alias = (resolver.default_kwargs or {}).get("backend", alias)
+    if resolver.app_name == APP_NAME:
+        yield namespace, alias
+    for pattern in resolver.url_patterns:
+        if isinstance(pattern, URLResolver):
+            yield from _mounts(pattern, namespace, alias)

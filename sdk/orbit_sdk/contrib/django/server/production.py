@@ -11,9 +11,8 @@ from orbit_sdk.contract.stop_signals import exit_on_stop_signal, request_stop
 from orbit_sdk.contrib.django.server import discovery, installed
 from orbit_sdk.contrib.django.server.derived import create_derived_database, derived_database
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
-from orbit_sdk.contrib.django.server.links import site_url
+from orbit_sdk.contrib.django.server.links import mounted_path, site_url
 from orbit_sdk.contrib.django.server.login_keys import node_keys
-from orbit_sdk.contrib.django.server.mounts import mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.contrib.django.server.process import NodeProcess, listen
 from orbit_sdk.contrib.django.sharing.destinations import orbit_backends

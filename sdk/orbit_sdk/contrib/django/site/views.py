@@ -18,7 +18,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 from django.views.decorators.http import require_http_methods
 
-from orbit_sdk.contrib.django.server.mounts import has_project_login
+from orbit_sdk.contrib.django.server.links import has_project_login
 lazy from orbit_sdk.contract.logins import Login
 lazy from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, refusing_admin_site, role_of
 lazy from orbit_sdk.contrib.django.site.forwarding import (

@@ -13,7 +13,7 @@ from django.urls import include, path, resolve
 from httpx2 import RemoteProtocolError
 
 from orbit_sdk.contract.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Request, Role, verify
-from orbit_sdk.contrib.django.server.mounts import mounted_path
+from orbit_sdk.contrib.django.server.links import mounted_path
 from orbit_sdk.contrib.django.site import nodes
 from tests.support.sdk.backend import settings_of
 from tests.support.server import free_port

@@ -27,7 +27,7 @@ from orbit_sdk.contrib.django.management.base import ServiceCommand
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.development import USER, DevelopmentNode, list_queues_in_credentials
 from orbit_sdk.contrib.django.server.guards import admit_worker, development_guard, guard_for
-from orbit_sdk.contrib.django.server.mounts import mounted_path
+from orbit_sdk.contrib.django.server.links import mounted_path
 from orbit_sdk.contrib.django.server.options import project_folder
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.sharing.pooling import release_connections

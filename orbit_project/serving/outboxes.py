@@ -1,11 +1,21 @@
 """Sends the outboxes of Django projects from inside a node, so that a project needs no process for it.
 
 `ORBIT_OUTBOXES` lists the projects' databases, and each gets a loop that runs the rounds of the relay in
-`tasks_app.contract.outbox`. Only the rows of the project's main `TASKS` alias are sent.
+`tasks_app.contract.outbox`. Only the rows of the project's main `TASKS` alias are sent. In each *round*, the relay
+sends a batch of *rows* (entries and commands), and erases the sensitive arguments of ended tasks.
+
+Different requests, or *forms*, can represent the same call of a Django task. The payload has an `id` only if the call
+went through the outbox. Its priority *level* depends on the SDK's release, and on whether the sending process knew the
+namespace's policy. So after an idempotency conflict, the relay tries each form that the first request may have had.
+`orbit_sdk.contrib.django.defining.submissions` lists the same forms for the SDK's relay.
 """
 
+import json
 import logging
-from collections.abc import Iterator, Sequence
+import os
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -15,26 +25,28 @@ from django.conf import settings
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import ConnectionHandler
 
+from orbit_project.config.database_urls import DatabaseUrl
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes.forms import same_call
-from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
 from tasks_app.contract.outbox.exports import ExportedEntry, entries_to_export
 from tasks_app.contract.outbox.orbit import Orbit
 from tasks_app.contract.outbox.pruning import Pruner, Release
 from tasks_app.contract.outbox.relay import BATCH_ENTRIES_MAX, Rounds
 from tasks_app.contract.outbox.rows import Answer, Row, Status, Unsendable, body_of, queue_of
 from tasks_app.contract.outbox.table import OutboxTable
+from tasks_app.contract.outbox.wakeups import BATCHING_SECONDS, Listener, socket_address
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.core.submission.outbox_requests import queue_id_in
+from tasks_app.domain.core.submission.outbox_requests import queue_id_in, submission_of
+from tasks_app.domain.core.submission.submission import Accepted, accept_some
 from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery
 from tasks_app.domain.queries import reads
 from tasks_app.domain.retention import succeeded_tasks
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.errors import NotFound, OrbitError
+from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound, OrbitError
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
+from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.states import FINAL_STATES
@@ -43,6 +55,8 @@ from tasks_app.wire.strict_json import parse_document
 POLL_SECONDS: Final = 0.2
 _MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the project's main `TASKS` alias
 _METRIC_LABELS: Final[dict[str, str]] = {Status.DONE: "sent", Status.LATER: "later", Status.UNANSWERED: "later"}
+
+_PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -170,3 +184,92 @@ def _reconsidered(principal: Principal, queue_ids: dict[str, str], row: Row, ans
         task_id = same_call(principal, queue_ids, str(row.members["key"]), row.request)
         return answer if task_id is None else Answer(Status.DONE, task_id)
     return answer
+
+
+def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:
+    """Return the socket's name for the project's main `TASKS` alias. A relative SQLite path starts at `base`."""
+    name = os.path.join(base, database.name) if database.engine == "sqlite" else database.name
+    port = str(database.port or "")
+    return socket_address(engine=database.engine, name=name, host=database.host, port=port, destination="")
+
+
+class WakeUp(threading.Event):
+    """The event for which the outbox's `Loop` waits between rounds. A datagram also ends `wait()`.
+
+    The event itself is set only to stop the loop. When `wait()` finds it set, it therefore closes the socket.
+    """
+
+    def __init__(self, address: bytes) -> None:
+        super().__init__()
+        self._listener = Listener(address)
+        self._woken_at = 0.0
+        self.was_woken = False  # whether a datagram ended the last wait
+        self.follows_single = False  # whether the last round had exactly one row
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait for a datagram, the event or the timeout. Return False after a timeout.
+
+        Wake-ups are at least `BATCHING_SECONDS` apart, so that a stream of entries forms batches. After a round with a
+        single row, a batch is unlikely, so there is no pause.
+        """
+        self.was_woken = False
+        if not self._listener.listen():  # The socket's name is not available, as when another relay has it.
+            return super().wait(timeout)
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        if not self.follows_single:
+            super().wait(self._woken_at + BATCHING_SECONDS - time.monotonic())
+        if self._listener.wait(deadline - time.monotonic(), self):
+            self._listener.clear()  # Discards further datagrams, because one round serves them all.
+            self._woken_at = time.monotonic()
+            self.was_woken = True
+            return True
+        if self.is_set():
+            self._listener.close()
+        return self.is_set()
+
+
+def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> str | None:
+    """Return the ID of the task that has `key`, if it is the same call as `request`. The key must be in use.
+
+    A deploy can change a task's options, so a task that differs only in them counts as the same call.
+    """
+    for form in equivalent_forms(request) or [request]:
+        try:
+            submission = submission_of(principal, queue_ids, key, form)
+        except InvalidArgument:  # a priority that this namespace does not have
+            continue
+        (outcome,) = accept_some(principal, [submission])
+        if isinstance(outcome, Accepted):
+            return outcome.receipt.task_id
+        for detail in outcome.details:
+            if "different_options" in detail:
+                return str(detail["task_id"])
+        if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
+            raise outcome
+    return None
+
+
+def equivalent_forms(request: str) -> list[str]:
+    """Return the outbox requests that mean the same call as `request`. Empty if it is not a Django task."""
+    nodes = parse_document(request).members()
+    if not nodes["payload"].raw.startswith("{"):
+        return []
+    payload = {name: node.raw for name, node in nodes["payload"].members().items()}
+    is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
+    if not is_call:
+        return []
+    priority = json.loads(payload["priority"])
+    if priority not in DJANGO_PRIORITIES:
+        return []
+    members = {name: node.raw for name, node in nodes.items()}
+    without_id = {name: raw for name, raw in payload.items() if name != "id"}
+    return [
+        _object({**members, "payload": _object(shape), "priority": str(level)})
+        for shape in (without_id, payload)
+        for level in possible_levels(priority)
+    ]
+
+
+def _object(members: Mapping[str, str]) -> str:
+    """The values are already JSON text."""
+    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"

@@ -17,10 +17,10 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases.guard import waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.handling.enqueues import keyed_enqueues
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, prevailing_snooze
 from orbit_sdk.worker.running.django_project import load_django_project
+from orbit_sdk.worker.running.execution import keyed_enqueues
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.workflows.reconciling import Done, checked_answer
 lazy from orbit_sdk.worker.running.processes import PreparedCall

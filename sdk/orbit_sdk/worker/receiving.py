@@ -27,8 +27,8 @@ from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.reporting.pulse import Pulse
 from orbit_sdk.worker.running import stuck
-from orbit_sdk.worker.running.lingering import LingeringAttempts
 from orbit_sdk.worker.running.runners import Runners
+from orbit_sdk.worker.running.stuck import LingeringAttempts
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 from orbit_sdk.worker.session.messages import Profile

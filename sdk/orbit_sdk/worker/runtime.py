@@ -22,9 +22,9 @@ from orbit_sdk.worker.receiving import ActiveAttempts, ContextFactory, Inbox, In
 from orbit_sdk.worker.reporting.events import EventLog, EventQueue
 from orbit_sdk.worker.reporting.pulse import Beat, Pulse
 from orbit_sdk.worker.running.inquiries import InquiryThreads
-from orbit_sdk.worker.running.lingering import LingeringAttempts
 from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.running.runners import ProcessPools, Runners
+from orbit_sdk.worker.running.stuck import LingeringAttempts
 from orbit_sdk.worker.running.system.forks import guarded_forks
 from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.session.attempts import Attempt
@@ -32,9 +32,8 @@ from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.blockages import BlockageMonitor
-from orbit_sdk.worker.stopping.draining import Shutdown
+from orbit_sdk.worker.stopping.draining import Recycling, Shutdown, Stopping
 from orbit_sdk.worker.stopping.exit_reports import process_exit
-from orbit_sdk.worker.stopping.reasons import Recycling, Stopping
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]

@@ -39,8 +39,8 @@ from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
-from orbit_sdk.worker.stopping.leftovers import limit_exit_time
-from orbit_sdk.worker.stopping.reasons import Recycling
+from orbit_sdk.worker.stopping.draining import Recycling
+from orbit_sdk.worker.stopping.exit_reports import limit_exit_time
 
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10

@@ -10,10 +10,10 @@ from typing import Any
 
 from orbit_sdk import Context, Worker
 from orbit_sdk.worker.running import stuck
-from orbit_sdk.worker.stopping import leftovers
+from orbit_sdk.worker.stopping import exit_reports
 from orbit_sdk.worker.supervision.process import run_unsupervised
 
-stuck.GRACE_SECONDS = leftovers.EXIT_SECONDS = 0.2
+stuck.GRACE_SECONDS = exit_reports.EXIT_SECONDS = 0.2
 worker = Worker.from_env(queues=["reports"], concurrency=1, name="program", drain_timeout=5)
 
 

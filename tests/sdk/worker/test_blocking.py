@@ -78,7 +78,7 @@ def test_an_outcome_is_reported_while_an_observer_blocks(node, worker, release, 
 
 @pytest.mark.parametrize("limit", [{"attempt_timeout_ms": 1000}, {"deadline_at": 1_600_000_000_000_000}])
 def test_an_outcome_does_not_wait_for_receivers_beyond_the_tasks_time(node, worker, release, monkeypatch, limit):
-    monkeypatch.setattr("orbit_sdk.worker.running.lingering.RECEIVERS_SECONDS", 3600)
+    monkeypatch.setattr("orbit_sdk.worker.running.stuck.RECEIVERS_SECONDS", 3600)
 
     @worker.handler("h")
     def handle(ctx: Context, payload: Any) -> None:
@@ -106,7 +106,7 @@ def test_blocked_observers_pause_the_worker_until_they_end(node, make_worker, re
 
 
 def test_observers_that_never_end_get_the_worker_restarted(node, release, monkeypatch):
-    monkeypatch.setattr("orbit_sdk.worker.running.lingering.HANG_SECONDS", 0.2)
+    monkeypatch.setattr("orbit_sdk.worker.running.stuck.HANG_SECONDS", 0.2)
     block_logging("orbit_sdk.handler", release, monkeypatch)
     worker = Worker(node.url, "token", queues=[QUEUE], concurrency=1)
     worker.handler("h")(fail)

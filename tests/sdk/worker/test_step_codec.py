@@ -7,9 +7,8 @@ import pytest
 from orbit_sdk.contract.gathers import GatherPart, part_name
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.exception_records import record_of
-from orbit_sdk.worker.workflows.fingerprints import Fingerprint
 from orbit_sdk.worker.workflows.publishing import ChildOutcome
-from orbit_sdk.worker.workflows.step_codec import GatherRecord, WrongFormat
+from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, WrongFormat
 
 MIDNIGHT = datetime(2027, 1, 1, tzinfo=UTC)
 PARENT = "0123456789abcdef0123456789abcdef"

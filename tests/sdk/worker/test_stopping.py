@@ -3,7 +3,7 @@
 import pytest
 
 from orbit_sdk.worker import WorkerStuck
-from orbit_sdk.worker.stopping.reasons import HANDOVER_SECONDS, Stopping, StopReason
+from orbit_sdk.worker.stopping.draining import HANDOVER_SECONDS, Stopping, StopReason
 
 
 @pytest.fixture

@@ -17,6 +17,16 @@ revoked together. A *node* is the name of a worker, such as celery@host. An *ann
 *hooks*, such as `on_success` and the receivers of signals.
 """
 
-from orbit_sdk.contrib.celery.errors import Unsupported
+from orbit_sdk.errors import ConfigError
 
 __all__ = ["Unsupported"]
+
+
+class Unsupported(ConfigError):
+    """An option or a command of Celery does not work on Orbit. The message says what to do instead."""
+
+    __module__ = "orbit_sdk.contrib.celery"  # Stored errors contain the public path.
+
+
+def unsupported(feature: str, advice: str) -> Unsupported:
+    return Unsupported(f"Orbit does not support {feature}. {advice}.")

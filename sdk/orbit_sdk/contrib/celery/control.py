@@ -11,9 +11,9 @@ from celery.app.control import Control
 from kombu import Connection
 from kombu.matcher import match
 
+from orbit_sdk.contrib.celery import unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME
 from orbit_sdk.contrib.celery.connections import outside_event_loop
-from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.project import require_django
 
 Replies = list[dict[str, Any]]

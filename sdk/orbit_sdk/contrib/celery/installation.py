@@ -13,9 +13,8 @@ from celery.utils.imports import instantiate
 from celery.worker import WorkController
 from kombu.transport import TRANSPORT_ALIASES
 
-from orbit_sdk.contrib.celery import internals, messages, workflow_ids
+from orbit_sdk.contrib.celery import internals, messages, unsupported, workflow_ids
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
-from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.logfile import LogFile
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.checking import require

@@ -1,13 +1,18 @@
-"""Finds the project's Celery app, its tasks and queues, and the backend in TASKS that carries them."""
+"""Finds the project's Celery app, its tasks and queues, its backend in TASKS, and this process's worker.
+
+A child process has the identity of its worker.
+"""
 
 import logging
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from functools import cache
 
 import django
 from celery import Celery, Task
 from celery.app.utils import find_app
+from celery.utils.nodenames import default_nodename
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.utils.module_loading import autodiscover_modules
@@ -16,7 +21,6 @@ from kombu.common import Broadcast
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.identity import this_process
 from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit, orbit_backends
 from orbit_sdk.errors import ConfigError
 
@@ -160,3 +164,32 @@ def static_routes(app: Celery) -> Iterator[object]:
     for router in routers:
         if isinstance(router, Mapping | list | tuple):
             yield from dict(router).values()
+
+
+@dataclass(frozen=True)
+class Identity:
+    hostname: str  # the node name, as `celery worker -n` sets it
+    pid: int
+    time_limit: float | None = None  # Both limits apply to the tasks that have none of their own.
+    soft_time_limit: float | None = None
+    # True under `celery worker`, which imitates Celery's worker where Orbit's differs, as when a child dies or is idle.
+    # See docs/reference/celery-worker.md.
+    has_celery_defaults: bool = False
+
+    @property
+    def name(self) -> str:
+        return f"{self.hostname}:{self.pid}"
+
+
+@dataclass
+class _ThisProcess:
+    identity: Identity | None = None
+    app: Celery | None = None  # the one that `celery --app` names
+
+
+this_process = _ThisProcess()
+
+
+def this_worker() -> Identity:
+    """Return the worker's identity. Without a worker, as in a test, it has Celery's default name."""
+    return this_process.identity or Identity(str(default_nodename(None)), os.getpid())

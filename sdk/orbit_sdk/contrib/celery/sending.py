@@ -1,4 +1,7 @@
-"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery."""
+"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery.
+
+A revocation expires, but still applies to the steps of a canvas that was sent before its expiry.
+"""
 
 import json
 import logging
@@ -15,9 +18,8 @@ from django.db import Error as DatabaseError
 from django.db import connections, transaction
 
 from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
-from orbit_sdk.contrib.celery import beat, origins, statements, tenants, workflow_ids
+from orbit_sdk.contrib.celery import beat, statements, tenants, unsupported, workflow_ids
 from orbit_sdk.contrib.celery.connections import outside_event_loop, reconnecting
-from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
@@ -37,6 +39,8 @@ _log = logging.getLogger("orbit_sdk.celery")
 FIRST_CHECK_SECONDS = 60.0  # until a delivery is first compared with its task
 BATCH_MAX = 100  # deliveries in one statement
 BATCH_SECONDS = 0.1  # between two writes of a group's members
+
+_continued: ContextVar[Delivery | None] = ContextVar("orbit_celery_continued", default=None)
 
 
 @dataclass(frozen=True)
@@ -204,8 +208,8 @@ def _delivery_for(outgoing: Outgoing) -> Delivery:
         id_digest=reference_of(outgoing.message.id),
         queue=outgoing.task.queue,
         message=json.dumps(outgoing.task.payload) if outgoing.needs_copy else None,
-        origin_at=origins.current(),
-        tenant=origins.tenant_for(outgoing.message.tenant),
+        origin_at=_origin_time(),
+        tenant=_tenant_for(outgoing.message.tenant),
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
@@ -244,3 +248,24 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
             submission = options.apply(submission, (), {})
     check_submission(submission)
     return tenants.within_tenant(submission, message, app)
+
+
+@contextmanager
+def continuing(delivery: Delivery) -> Iterator[None]:
+    """Make the messages that the block writes belong to the canvas of `delivery`."""
+    reset_token = _continued.set(delivery)
+    try:
+        yield
+    finally:
+        _continued.reset(reset_token)
+
+
+def _tenant_for(tenant: str | None) -> str | None:
+    """The steps of a canvas whose tenant is unknown stay unknown."""
+    delivery = _continued.get()
+    return None if not tenant and delivery is not None and delivery.tenant is None else tenant
+
+
+def _origin_time() -> float:
+    delivery = _continued.get()
+    return time.time() if delivery is None else delivery.origin_at

@@ -5,15 +5,18 @@ The ORM takes longer to build the statements than a short task runs. They all us
 The project's transactions lock deliveries in any order. A bulk change that held some rows while it waited for others
 could deadlock with them. So it works in *parts*, each in its own transaction. The first part is all the rows that
 nobody has locked. Each remaining row is then a part by itself, so the change holds no other row while it waits.
+
+At a stricter level, a transaction reads from the snapshot of its first query. The last task of a chord could then miss
+the results of the others, and nothing would send the chord's callback.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
-from django.db import connections, models
+from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import Delivery, Revocation
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.batches import Statement
@@ -184,3 +187,32 @@ def _execute(statement: str, values: Sequence[Any]) -> list[Any]:
     with connections[entries.database()].cursor() as cursor:
         cursor.execute(statement, values)
         return list(cursor.fetchall()) if cursor.description else []
+
+
+@contextmanager
+def read_committed() -> Iterator[None]:
+    """Inside a caller's transaction, the block has that transaction's level."""
+    connection = connections[entries.database()]
+    must_set = connection.get_autocommit() and _may_be_stricter(connection) and not forbids_read_committed(connection)
+    with transaction.atomic(using=connection.alias):
+        # The statement must be the transaction's first. It goes through the driver's own cursor, because a project's
+        # wrapper of Django's cursor may run a query before it.
+        if must_set:
+            with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        yield
+
+
+def forbids_read_committed(connection: BaseDatabaseWrapper) -> bool:
+    """With a binary log of statements, InnoDB refuses to write at READ COMMITTED."""
+    if connection.vendor != "mysql" or not _may_be_stricter(connection):
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT @@log_bin AND @@binlog_format = 'STATEMENT'")
+        return bool(cursor.fetchone()[0])
+
+
+def _may_be_stricter(connection: BaseDatabaseWrapper) -> bool:
+    if connection.vendor == "mysql":
+        return bool(connection.settings_dict["OPTIONS"].get("isolation_level", "read committed") != "read committed")
+    return connection.vendor == "postgresql"  # There, Django keeps the default of the role or the database.

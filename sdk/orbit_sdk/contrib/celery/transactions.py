@@ -16,7 +16,6 @@ from django.db import connections
 from django.db.transaction import TransactionManagementError
 
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.locking import takes_lock
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.atomic.callbacks import sends_through_outbox
@@ -28,6 +27,9 @@ _CANNOT_WAIT = (
     "exempt the view from ATOMIC_REQUESTS with @transaction.non_atomic_requests. In a test, set task_always_eager, "
     "or first call run_pending() of orbit_in_memory()"
 )
+
+SINGLETON = "celery_singleton"
+LOCKING_PACKAGES = (SINGLETON, "celery_once")
 
 
 @cache
@@ -103,3 +105,15 @@ def _ids_behind(result: ResultBase) -> Iterator[str]:
             pending += [current.parent, *getattr(current, "results", ())]
             if isinstance(current, AsyncResult):
                 yield str(current.id)
+
+
+def takes_lock(work: Task | Signature | None) -> bool:
+    if isinstance(work, Signature):
+        members = getattr(work, "tasks", None) or [work.app.tasks.get(work.task)]
+        return any(map(takes_lock, members))
+    return any(is_based_on(package, work) for package in LOCKING_PACKAGES)
+
+
+def is_based_on(package: str, task: Task | None) -> bool:
+    bases = task.__class__.__mro__  # A shared task is a proxy, which `type()` would not see through.
+    return any(base.__module__.startswith(f"{package}.") for base in bases)

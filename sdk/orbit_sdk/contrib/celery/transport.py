@@ -11,9 +11,9 @@ from celery.utils.nodenames import WORKER_DIRECT_QUEUE_FORMAT
 from kombu.transport import virtual
 
 from orbit_sdk.contract.version import VERSION
+from orbit_sdk.contrib.celery import unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME
 from orbit_sdk.contrib.celery.connections import outside_event_loop
-from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.internals import ChannelHooks
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.project import celery_app, require_django

@@ -1,8 +1,16 @@
-"""Hides the differences between the drivers for PostgreSQL and MySQL."""
+"""Hides the differences between the drivers for PostgreSQL and MySQL.
 
+A `descriptor` is None if it is closed or unknown.
+"""
+
+import os
+import select
+import socket
+import sys
 from typing import Any
 
 from orbit_sdk.contract.driver_errors import code_of
+from orbit_sdk.contract.watchdog import Watchdog, borrowed_socket
 from orbit_sdk.worker.internals.optional import owner_of_descriptor
 
 VENDORS = ("postgresql", "mysql")
@@ -22,6 +30,11 @@ _READ_ONLY_SETTINGS = {
 # libpq gives no SQLSTATE for a failure to connect. "too many c" matches both "clients" and "connections".
 _FULL_TEXTS = ("too many c", "connection slots", "no more connections")
 _FULL_CODES = (1040, 1203, 1226)
+
+KEEPALIVE_SECONDS = 10  # before the first probe, and between two of them
+KEEPALIVE_PROBES = 3
+
+watchdog = Watchdog("orbit-socket-watchdog", seconds=0.5)
 
 
 def descriptor_of(session: Any) -> int | None:
@@ -51,3 +64,33 @@ def refuses_writes(error: BaseException) -> bool:
 
 def has_no_free_connection(error: BaseException) -> bool:
     return code_of(error) in _FULL_CODES or any(text in str(error) for text in _FULL_TEXTS)
+
+
+def enable_keepalive(descriptor: int | None) -> None:
+    """Make the kernel close the connection if the server's machine vanishes while a response is awaited."""
+    if sys.platform != "linux" or descriptor is None:
+        return
+    with borrowed_socket(descriptor) as sock:
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+
+
+def close_at_exec(descriptor: int | None) -> None:
+    """Keep the programs that tasks start from inheriting the connection, as they would with MySQL's client library."""
+    if sys.platform != "win32" and descriptor is not None:
+        os.set_inheritable(descriptor, False)
+
+
+def may_be_closed(descriptor: int | None) -> bool:
+    """Whether an idle connection has something to read, which usually means that the server has closed it.
+
+    Also true if that cannot be found out.
+    """
+    if sys.platform == "win32" or descriptor is None:
+        return True
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    return bool(poller.poll(0))

@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orbit_sdk.contract.watchdog import Request
-from orbit_sdk.worker.databases.sockets import watchdog
-lazy from orbit_sdk.worker.databases import drivers, pools, sockets
+from orbit_sdk.worker.databases.drivers import watchdog
+lazy from orbit_sdk.worker.databases import drivers, pools
 lazy from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements
@@ -281,8 +281,8 @@ class Guard:
         has_keepalive_options = any(name.startswith("keepalives") for name in conn_params)
         descriptor = drivers.descriptor_of(session)
         if not has_keepalive_options:
-            sockets.enable_keepalive(descriptor)
-        sockets.close_at_exec(descriptor)
+            drivers.enable_keepalive(descriptor)
+        drivers.close_at_exec(descriptor)
         return session
 
     def _connect_with_waiting(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
@@ -384,7 +384,7 @@ class Guard:
 
     def _works(self, session: Any, *, accepts_read_only: bool = False) -> bool:
         is_recent = time.monotonic() - _checked_at.get(session, -math.inf) < CHECK_SECONDS
-        if is_recent and not sockets.may_be_closed(drivers.descriptor_of(session)):
+        if is_recent and not drivers.may_be_closed(drivers.descriptor_of(session)):
             return True
         try:
             with self._limited(session):

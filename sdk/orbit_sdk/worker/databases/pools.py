@@ -8,8 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from orbit_sdk.contract.watchdog import Request
-from orbit_sdk.worker.databases.drivers import descriptor_of
-from orbit_sdk.worker.databases.sockets import watchdog
+from orbit_sdk.worker.databases.drivers import descriptor_of, watchdog
 from orbit_sdk.worker.internals.optional import health_check_of, replace_health_check
 from orbit_sdk.worker.reporting.events import logger
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
-from orbit_sdk.worker.databases import drivers, sockets
+from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.guard import guard_of
 
 WAIT_SECONDS_MAX = 0.25
@@ -109,4 +109,4 @@ def _is_replaceable(connection: Any) -> bool:
 def _was_closed_by_server(connection: Any) -> bool:
     # Where this cannot tell, the next statement fails, and its job tries again.
     descriptor = drivers.descriptor_of(connection.connection)
-    return sys.platform != "win32" and descriptor is not None and sockets.may_be_closed(descriptor)
+    return sys.platform != "win32" and descriptor is not None and drivers.may_be_closed(descriptor)

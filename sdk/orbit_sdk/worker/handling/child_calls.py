@@ -17,8 +17,7 @@ from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
 from orbit_sdk.worker.outcomes import ChildFailed, Fail
 from orbit_sdk.worker.workflows.cancellation import CancelCheck
-from orbit_sdk.worker.workflows.child_keys import ChildKeys
-from orbit_sdk.worker.workflows.children import Parent, with_restored_result
+from orbit_sdk.worker.workflows.children import ChildKeys, Parent, with_restored_result
 from orbit_sdk.worker.workflows.gathering import Gather
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.steps import Steps

@@ -25,30 +25,31 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, W
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
 from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.child_calls import gather_children, publish_child
-from orbit_sdk.worker.handling.coroutine_steps import CoroutineSteps
 from orbit_sdk.worker.handling.logs import ContextLog
-from orbit_sdk.worker.handling.offered_task import OfferedTask as OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
+from orbit_sdk.worker.workflows.caller import OfferedTask as OfferedTask
 from orbit_sdk.worker.workflows.cancellation import REQUESTED, CancelCheck, Cancellation
-from orbit_sdk.worker.workflows.child_keys import ChildKeys
+from orbit_sdk.worker.workflows.children import ChildKeys, TaskDefinition, adopt, build_child
 from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.step_options import (
+    After,
+    Reconcile,
+    Refused,
     StepFunction,
     StepOptions,
     StepRunner,
     exception_classes,
     not_callable,
     refuse_options,
+    step_method,
 )
 from orbit_sdk.worker.workflows.step_retries import StepRetry
-from orbit_sdk.worker.workflows.step_types import After, Reconcile, Refused, step_method
 from orbit_sdk.worker.workflows.step_values import StepValues
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.waits import NO_DEFAULT, checked_signals
-from orbit_sdk.worker.workflows.work import Work, aperform, perform
+from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]

@@ -15,8 +15,7 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.internals.python import start_resource_tracker
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.running import processes
-from orbit_sdk.worker.running.overseers import Overseer, SetOverseer
-from orbit_sdk.worker.running.processes import Job, Outcome, Spent
+from orbit_sdk.worker.running.processes import Job, Outcome, Overseer, SetOverseer, Spent
 from orbit_sdk.worker.running.system.forks import detach_on_fork, stop_signals_blocked
 from orbit_sdk.worker.running.system.template import Target
 from orbit_sdk.worker.session.attempts import Attempt

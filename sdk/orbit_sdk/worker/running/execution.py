@@ -1,25 +1,32 @@
-"""Runs one handler, and turns its result or exception into a report."""
+"""Runs one handler, and turns its result or exception into a report.
+
+An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
+garbage collection would free such a cycle, and its timing ignores how large the objects are.
+
+`traceback.clear_frames` would miss the exception's causes and the callers of its frames. Dropping `__traceback__` frees
+nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
+"""
 
 import asyncio
 import contextvars
 import sys
+import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from orbit_sdk.client import slot_waits
 from orbit_sdk.contract.version import VERSION
-from orbit_sdk.models import attempt_scope
+from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.handling.enqueues import keyed_enqueues
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
 from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
 from orbit_sdk.worker.reporting.observers import errors_printed
-from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 
 # An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
@@ -211,3 +218,45 @@ def set_outcome(span: Any, outcome: str) -> None:
             from opentelemetry.trace import Status, StatusCode
 
             span.set_status(Status(StatusCode.ERROR))
+
+
+def release_locals(*errors: BaseException, keep: BaseException | None = None) -> None:
+    """Clear the finished frames of these exceptions and their causes, except `keep`, which is still being handled."""
+    unvisited: list[BaseException | None] = list(errors)
+    seen = {id(keep)}
+    cleared: set[FrameType] = set()
+    while unvisited:
+        error = unvisited.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        unvisited += [error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            unvisited += error.exceptions
+        frame: FrameType | None
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            # A frame keeps its callers alive, so they are cleared too, up to the first that is still running.
+            while frame is not None and frame not in cleared and _clear(frame):
+                cleared.add(frame)
+                frame = frame.f_back
+
+
+def _clear(frame: FrameType) -> bool:
+    try:
+        frame.clear()
+    except RuntimeError:  # It is still running, or suspended.
+        return False
+    return True
+
+
+def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
+    """`when` says whether the task is declared with steps."""
+    if not when or ctx._steps is None:
+        return nullcontext()
+    workflow = workflow_calls.Workflow(
+        first_task_id=ctx.task.first_task_id or ctx.task.task_id,
+        origin=ctx.task.origin,
+        is_in_branch=ctx._steps.is_in_branch,
+        is_undoing=lambda: ctx._cancellation.check_for_caller().is_undo,
+    )
+    return workflow_calls.keyed(workflow)

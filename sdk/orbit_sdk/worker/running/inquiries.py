@@ -20,7 +20,7 @@ from orbit_sdk.worker.databases.django_connections import DatabaseThreads, fresh
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.outcomes import Fail, failure, report_of_exception, report_of_result
-from orbit_sdk.worker.running.frames import release_locals
+from orbit_sdk.worker.running.execution import release_locals
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.runners import CoroutineLoop
 from orbit_sdk.worker.session.inquiries import Inquiries, Inquiry

@@ -9,6 +9,9 @@ handler, and kills itself KILL_SECONDS later. A job with `outlives_lease` should
 then kills itself only if the worker stays silent for FROZEN_SECONDS.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
+
+A child has its own process group, so it is a background job. The system stops such a group when one of its processes
+reads from the terminal or changes its modes, and no shell would continue it.
 """
 
 import io
@@ -23,6 +26,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
@@ -39,10 +43,8 @@ from orbit_sdk.worker.reporting.child_logging import inherit_logging
 from orbit_sdk.worker.reporting.json_output import inherit_json_output
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.execution import KnownOutcome, execute
-from orbit_sdk.worker.running.overseers import to_worker
 from orbit_sdk.worker.running.system.forks import detach_on_fork, guarded_forks
 from orbit_sdk.worker.running.system.memory import resident_kib
-from orbit_sdk.worker.running.system.terminal import leave_terminal
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
@@ -51,6 +53,10 @@ PROGRESS_SECONDS = 0.2
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 FROZEN_SECONDS = 10.0  # A worker that is silent for this long after a lease has expired counts as frozen.
 EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
+
+# The worker calls it several times a second, with the child's process ID. If it returns a report, the worker kills
+# the child and reports that. It must be picklable.
+Overseer = Callable[[Context, int], Report | None]
 
 
 @dataclass(frozen=True)
@@ -306,3 +312,32 @@ class _JobRunner:
             with self._lock:
                 if self._running is not None:
                     _exit_with_descendants()
+
+
+@dataclass(frozen=True)
+class SetOverseer:
+    overseer: Overseer | None
+
+
+to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_worker", default=lambda message: None)
+
+
+def set_overseer(overseer: Overseer | None) -> None:
+    """Once this has returned, the worker disregards a report from the previous overseer."""
+    to_worker.get()(SetOverseer(overseer))
+
+
+def leave_terminal() -> None:
+    """Give this process and its programs an empty input, and make their reads from /dev/tty fail."""
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:  # The worker has no terminal.
+        return
+    if os.isatty(0):
+        with open(os.devnull, "rb") as null:
+            os.dup2(null.fileno(), 0)
+    # These signals are both ignored and blocked, because either measure alone can be undone: a shell unblocks signals,
+    # and a password prompt sets its own handlers.
+    for number in (signal.SIGTTIN, signal.SIGTTOU):
+        signal.signal(number, signal.SIG_IGN)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [number])

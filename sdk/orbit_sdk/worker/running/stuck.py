@@ -1,17 +1,28 @@
-"""Finds stuck handlers. Python cannot kill a thread or a coroutine.
+"""Tracks the attempts whose code blocks: stuck handlers, and lingering attempts.
+
+Python cannot kill a thread or a coroutine.
 
 The server keeps some tasks RUNNING while their handler is stuck (`Attempt.keeps_place`), and other tasks may wait for
 them. Such a handler is *hopeless* once it has outlasted its time limit by far. Only a restart then ends its task.
+
+Observers normally end at once. The outcome is reported after them, so that whoever reads it also sees their effects.
 """
 
 from orbit_sdk.errors import OrbitError
+from orbit_sdk.worker.running.execution import KnownOutcome
 from orbit_sdk.worker.session.attempts import Attempt
-from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS
+from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, LeaseClock, elapsed
 
 GRACE_SECONDS = 5.0
 AFTER_TIMEOUT_SECONDS = 60.0
 # A deadline says nothing about how long the function takes, and it may have started just before it.
 AFTER_DEADLINE_SECONDS = 600.0
+
+WAIT_SECONDS = 1.0
+# The manual promises that a project's signal receivers run before the report, so an outcome waits longer for them.
+RECEIVERS_SECONDS = 30.0
+REPORT_SECONDS = 3.0  # An outcome stops waiting this long before its lease or the drain ends.
+HANG_SECONDS = 60.0  # Observers that still run this long after the report are not expected to end.
 
 
 class WorkerStuck(OrbitError):
@@ -65,3 +76,38 @@ class StuckHandlers:
                 self._stuck.add(attempt)
                 found.append(attempt)
         return found
+
+
+class LingeringAttempts:
+    """Except for `note_outcome`, it is used only in the connection's loop."""
+
+    def __init__(self, leases: LeaseClock) -> None:
+        self._leases = leases
+        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
+        self._reported_at: dict[Attempt, float] = {}
+
+    def __len__(self) -> int:
+        return len(self._reported_at)
+
+    def note_outcome(self, attempt: Attempt, outcome: KnownOutcome, has_receivers: bool) -> None:
+        due_at = elapsed() + WAIT_SECONDS
+        if has_receivers:
+            due_at = max(due_at, min(elapsed() + RECEIVERS_SECONDS, self._leases.time_limit(attempt)))
+        self._known.setdefault(attempt, (due_at, outcome))
+
+    def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:
+        due = []
+        for attempt, (due_at, outcome) in self._known.copy().items():
+            latest = min(attempt.lease_ends_at, drain_ends_at) - REPORT_SECONDS
+            if attempt not in self._reported_at and now >= min(due_at, latest):
+                self._reported_at[attempt] = now
+                due.append((attempt, outcome))
+        return due
+
+    def ended(self, attempt: Attempt) -> bool:
+        """Forget the attempt, and return whether it was already reported."""
+        self._known.pop(attempt, None)
+        return self._reported_at.pop(attempt, None) is not None
+
+    def hanging(self, now: float) -> int:
+        return sum(now - reported_at >= HANG_SECONDS for reported_at in self._reported_at.values())

@@ -24,14 +24,12 @@ from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, C
 from orbit_sdk.worker.session.handler_control import HandlerControl
 from orbit_sdk.worker.session.handler_control import Host as Host
 from orbit_sdk.worker.session.inquiries import Inquiries
-from orbit_sdk.worker.session.item_replies import ItemReplies
+from orbit_sdk.worker.session.item_replies import ItemReplies, Resumption
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, members_of, read_frame
 from orbit_sdk.worker.session.offers import Offers, Reserve
-from orbit_sdk.worker.session.outgoing import LateWork, Outgoing
-from orbit_sdk.worker.session.renewals import PROGRESS_SECONDS as PROGRESS_SECONDS
-from orbit_sdk.worker.session.renewals import Renewals, finish_after_progress
-from orbit_sdk.worker.session.resuming import Resumption
+from orbit_sdk.worker.session.outgoing import PROGRESS_SECONDS as PROGRESS_SECONDS
+from orbit_sdk.worker.session.outgoing import LateWork, Outgoing, Renewals, finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
 
 

@@ -6,8 +6,11 @@ alongside the handler.
 When a command exits, a container or a service manager kills its other processes, including the reporter. So the command
 uses `exec` to become the waiter instead. That ends every thread, but the process ID and the command's own server stay
 alive until the reports are sent.
+
+Python would wait for them without a time limit.
 """
 
+import atexit
 import json
 import multiprocessing
 import os
@@ -15,6 +18,8 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,11 +32,14 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.system.execs import replace_process
 from orbit_sdk.worker.running.system.forks import stop_signals_blocked
 from orbit_sdk.worker.running.system.orphans import reaper_arguments
+from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.protocol import WorkerProtocol
-from orbit_sdk.worker.stopping.leftovers import EXIT_SECONDS, flush_stdout
 
 _REPORTER = Path(__file__).with_name("exit_reporter.py")
 _WAITER = Path(__file__).with_name("exit_waiter.py")
+
+EXIT_SECONDS = 5.0
+JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
 
 
 class OwnNode(NamedTuple):
@@ -150,3 +158,40 @@ def _start_reporter(instructions: str) -> subprocess.Popen[bytes]:
 
 
 process_exit = ProcessExit()
+
+
+def abandon_leftovers(*, at: float, status: int) -> None:
+    """Let the interpreter's exit wait for leftovers only until `at`, and then end the process with `status`."""
+    exiting = threading.Event()
+    joined = threading.Event()
+    timer = ExitTimer(status)
+
+    def abandon() -> None:
+        exiting.wait()
+        seconds_left = min(at - elapsed(), threading.TIMEOUT_MAX / 2)  # `at` may be infinite.
+        time.sleep(max(JOIN_SECONDS_MIN, seconds_left))
+        for child in multiprocessing.active_children():
+            child.kill()
+        if not joined.wait(JOIN_SECONDS_MIN):  # The thread that manages a process pool ends soon after its processes.
+            timer.start(EXIT_SECONDS)
+            run_atexit_handlers()  # They send buffered spans and error reports, and can block.
+            flush_stdout()
+            os._exit(status)
+
+    threading.Thread(target=abandon, name="orbit-exit", daemon=True).start()
+    before_joining_threads(exiting.set)
+    atexit.register(joined.set)
+
+
+def limit_exit_time(status: int = 1, *, after: float = 0.0) -> None:
+    """Once the interpreter begins to exit, end the process with `status` in `after` + EXIT_SECONDS.
+
+    Python joins the threads of every ThreadPoolExecutor first, and a stuck handler may be using one.
+    """
+    timer = ExitTimer(status, before_exit=flush_stdout)
+    before_joining_threads(lambda: timer.start(after + EXIT_SECONDS))
+
+
+def flush_stdout() -> None:
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()

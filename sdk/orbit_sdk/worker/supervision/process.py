@@ -20,9 +20,8 @@ from orbit_sdk.worker.running.system.forks import detach_on_fork
 from orbit_sdk.worker.running.system.memory import resident_kib
 from orbit_sdk.worker.runtime import Runtime, WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stopping.exit_reports import process_exit
-from orbit_sdk.worker.stopping.leftovers import abandon_leftovers, limit_exit_time
-from orbit_sdk.worker.stopping.reasons import Recycling
+from orbit_sdk.worker.stopping.draining import Recycling
+from orbit_sdk.worker.stopping.exit_reports import abandon_leftovers, limit_exit_time, process_exit
 from orbit_sdk.worker.supervision.supervisor import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice, ProcessOptions
 from orbit_sdk.worker.worker import Worker
 

@@ -21,10 +21,9 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import CallingTask
-from orbit_sdk.worker.workflows.fingerprints import Fingerprint, content_of, positions
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, has_room, require_room
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
-from orbit_sdk.worker.workflows.step_codec import GatherRecord
+from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, content_of, positions
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
 

@@ -2,15 +2,31 @@
 
 A once step's reconcile function is recorded with the step's arguments, so that any worker can call it. Running the task
 again up to the step would repeat the code before it, and could compute other arguments.
+
+Typing allows no keyword after `*args: P.args`, so each number of positional arguments has an overload. No value fits
+the parameter `_`, so a surplus argument is not mistaken for `once`.
 """
 
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, ParamSpec, TypeGuard, get_args
+from typing import (
+    Any,
+    Concatenate,
+    Never,
+    ParamSpec,
+    Protocol,
+    TypeGuard,
+    TypeVar,
+    TypeVarTuple,
+    cast,
+    get_args,
+    overload,
+)
 
 from orbit_sdk.contract.limits import RECONCILE_CALL_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
@@ -24,6 +40,18 @@ StepFunction = Callable[..., object]
 
 _CALL_LEVEL = 5  # How deeply the call is nested in the message `step`: {"items": [{"reconcile": {"call": …}}]}
 RULE = "a function at the top level of a module that imports Done or NotDone"
+
+Ts = TypeVarTuple("Ts")
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+
+# The callable only makes mypy infer A from the step's function first, so that a literal can match a TypedDict.
+type Arg[A] = A | Callable[[A], Never]
+Refused = type[BaseException] | tuple[type[BaseException], ...]
+Reconcile = Callable[..., object] | None
+After = float | timedelta | None
 
 
 class StepRunner:
@@ -145,3 +173,56 @@ def _find(path: str) -> object:
         return resolve_name(path)
     except AttributeError, ValueError:
         return None
+
+
+class StepMethod(Protocol):
+    """Runs a function as a durable step. The result is Any: it is a coroutine if the calling task is async."""
+
+    # fmt: off
+    @overload
+    def __call__(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
+    def __call__(
+        self, name: str, function: Callable[[*Ts], object], /, *args: *Ts,
+        once: bool = ..., refused: Refused = ...,
+    ) -> Any: ...
+    @overload
+    def __call__(
+        self, name: str, function: Callable[P, object], _: Never = ..., /,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> Any: ...
+    @overload
+    def __call__(
+        self, name: str, function: Callable[Concatenate[A, P], object], a: Arg[A], _: Never = ..., /,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> Any: ...
+    @overload
+    def __call__(
+        self, name: str, function: Callable[Concatenate[A, B, P], object],
+        a: Arg[A], b: Arg[B], _: Never = ..., /,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> Any: ...
+    @overload
+    def __call__(
+        self, name: str, function: Callable[Concatenate[A, B, C, P], object],
+        a: Arg[A], b: Arg[B], c: Arg[C], _: Never = ..., /,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> Any: ...
+    @overload
+    def __call__(
+        self, name: str, function: Callable[Concatenate[A, B, C, D, P], object],
+        a: Arg[A], b: Arg[B], c: Arg[C], d: Arg[D], _: Never = ..., /,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
+    ) -> Any: ...
+
+    # With an option and five or more positional arguments, the arguments are not checked.
+    @overload
+    def __call__(  # type: ignore[overload-cannot-match]  # It matches if the function lacks the keyword.
+        self, name: str, function: Callable[..., object], a: object, b: object, c: object, d: object, e: object, /,
+        *args: object, once: bool, **kwargs: object,
+    ) -> Any: ...
+    # fmt: on
+
+
+def step_method(method: Callable[..., object]) -> StepMethod:
+    return cast(StepMethod, method)

@@ -5,10 +5,12 @@ It does no I/O itself, but yields a `Call` or a future, which its driver passes 
 
 import asyncio
 import inspect
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
+
+from orbit_sdk.client.driven import adrive
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,3 +56,34 @@ async def _acknowledged(future: Future[Any]) -> Any:
     if cancelled is not None and acknowledgement.exception() is None:
         raise cancelled
     return acknowledgement.result()
+
+
+class CoroutineSteps:
+    def __init__(self) -> None:
+        self._created: list[Coroutine[Any, Any, Any]] = []
+        self._running: set[asyncio.Future[None]] = set()
+
+    def track(self, work: Work) -> Coroutine[Any, Any, Any]:
+        coroutine = self._run_tracked(work)
+        self._created.append(coroutine)
+        return coroutine
+
+    async def _run_tracked(self, work: Work) -> Any:
+        finished = asyncio.get_running_loop().create_future()
+        self._running.add(finished)
+        try:
+            return await adrive(work, aperform)
+        finally:
+            self._running.discard(finished)
+            finished.set_result(None)
+
+    async def wait_until_ended(self) -> bool:
+        """Return False if a step was never awaited."""
+        while self._running:
+            await asyncio.wait(self._running)
+        never_awaited = [
+            coroutine for coroutine in self._created if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+        ]
+        for coroutine in never_awaited:
+            coroutine.close()
+        return not never_awaited

@@ -12,7 +12,7 @@ import pytest
 from orbit_sdk import App, Retry
 from orbit_sdk.testing import run_handler
 from orbit_sdk.worker.outcomes import Died
-from orbit_sdk.worker.reporting.masking.exceptions import masked_exc_info
+from orbit_sdk.worker.reporting.masking.log_records import masked_exc_info
 from orbit_sdk.worker.workflows.exception_records import rebuilt, record_of
 
 

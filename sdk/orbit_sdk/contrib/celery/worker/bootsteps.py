@@ -19,7 +19,7 @@ from celery.utils.imports import symbol_by_name
 from django.conf import settings
 from kombu.asynchronous.timer import Timer
 
-from orbit_sdk.contrib.celery.errors import unsupported
+from orbit_sdk.contrib.celery import unsupported
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 
 _log = logging.getLogger("orbit_sdk.celery")

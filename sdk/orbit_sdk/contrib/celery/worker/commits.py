@@ -14,10 +14,10 @@ from celery.backends.base import DisabledBackend
 from celery.worker.request import Request
 from django.db import connections, transaction
 
-from orbit_sdk.contrib.celery import deliveries, internals, origins, revocations, sending
+from orbit_sdk.contrib.celery import deliveries, internals, revocations, sending
 from orbit_sdk.contrib.celery.deliveries import Ending
-from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.statements import read_committed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import own_statements, project_statements
 
@@ -47,7 +47,7 @@ class Commit:
                 internals.deferring_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
                 # A result backend that calls `close_old_connections()` would undo this transaction on every try.
                 internals.replaced(connection, close=lambda: None),
-                origins.continuing(self.delivery),
+                sending.continuing(self.delivery),
             ):
                 self._tell_celery()
             # Celery catches some database errors. This raises if one of them has broken the transaction.

@@ -19,12 +19,10 @@ from celery.apps.worker import Worker as CeleryWorker
 from kombu.asynchronous.timer import Timer
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery import internals
-from orbit_sdk.contrib.celery.errors import unsupported
-from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
+from orbit_sdk.contrib.celery import internals, unsupported
 from orbit_sdk.contrib.celery.logfile import enable_loggers
 from orbit_sdk.contrib.celery.messages import VERSION
-from orbit_sdk.contrib.celery.project import all_tasks, declared_queues
+from orbit_sdk.contrib.celery.project import Identity, all_tasks, declared_queues, this_process, this_worker
 from orbit_sdk.contrib.celery.worker import late_endings, loading
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
@@ -69,7 +67,7 @@ class Controller(CeleryWorker):
             raise unsupported("workers for Celery tasks on Windows", "Run the worker in WSL 2 or a container")
         internals.check_worker()
         self.timer = Timer()
-        self.shutdown = Shutdown()  # `stops.py` replaces this default when a stop signal arrives.
+        self.shutdown = Shutdown()  # `program.py` replaces this default when a stop signal arrives.
         self._template: Template | None = None
         self._is_ready = False
         self._announced: Shutdown | None = None  # the last shutdown for which `worker_shutting_down` was sent

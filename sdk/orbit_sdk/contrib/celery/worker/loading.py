@@ -20,10 +20,9 @@ from celery.app.utils import find_app
 from celery.utils.log import LoggingProxy, get_logger
 
 from orbit_sdk.contrib.celery import internals
-from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
 from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
-from orbit_sdk.contrib.celery.project import all_tasks, celery_app
+from orbit_sdk.contrib.celery.project import Identity, all_tasks, celery_app, this_process, this_worker
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.handling.context import Context

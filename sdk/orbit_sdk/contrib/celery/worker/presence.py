@@ -2,27 +2,37 @@
 
 Hooks run after a task has ended, and occupy its slot. The row therefore lists the tasks whose hooks are slow, so that
 `inspect().active()` shows why the worker is busy.
+
+A hook that hangs occupies a slot although its task has ended. So tasks with slow hooks appear in `inspect().active()`,
+and the log names those that overrun their time limit.
+
+`review_hooks` runs in the worker's process, but hooks usually run in a child, which therefore sends the worker a copy
+of its `_Watch` as the attempt's overseer.
 """
 
 import json
 import logging
 import math
+import os
 import threading
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
 
 from celery import Celery
+from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX, heartbeat_file_of
 from orbit_sdk.contrib.celery.models import Worker
-from orbit_sdk.contrib.celery.worker import slow_hooks
+from orbit_sdk.contrib.celery.project import this_worker
 from orbit_sdk.contrib.django.sharing.heartbeat_files import ROW_LIFETIME
 from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.worker.databases.guard import own_statements
+from orbit_sdk.worker.running.processes import set_overseer
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -30,6 +40,9 @@ CONNECT_SECONDS = 0.2
 REVIEW_SECONDS = 1.0
 RECORD_SECONDS = 5.0
 FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
+
+SLOW_SECONDS = 2.0  # Hooks that end sooner cost no database write.
+SILENCE_SECONDS = 1.0  # If the worker has not called a child's overseer for this long, the attempt has ended.
 
 
 class Presence:
@@ -54,7 +67,7 @@ class Presence:
             poll(stopping, self._check, "answer pings")
 
     def _check(self) -> float:
-        earlier, self._in_hooks = self._in_hooks, slow_hooks.review()
+        earlier, self._in_hooks = self._in_hooks, review_hooks()
         if not self._worker.connected:
             return CONNECT_SECONDS
         if self._in_hooks != earlier or time.monotonic() >= self._recorded_at + RECORD_SECONDS:
@@ -114,3 +127,60 @@ class Presence:
             _log.warning("control.ping() will list this worker for a few more seconds: %s", error)
         finally:
             release_connections()
+
+
+@dataclass(eq=False)
+class _Watch:
+    reference: str
+    label: str
+    pid: int
+    started_at: float  # of the task, from which its time limit counts
+    slow_at: float
+    limit_seconds: float
+    ends_at: float = math.inf  # when `review_hooks` drops the copy of a child's watch, unless it is called again
+
+    def __call__(self, ctx: object, pid: int) -> None:
+        """List a child's slow hooks in the worker's process, for as long as the worker keeps calling this overseer."""
+        now = time.time()
+        if now >= self.slow_at:
+            self.ends_at = now + SILENCE_SECONDS
+            _watches.add(self)
+
+
+_watches: set[_Watch] = set()  # this process's own watches and, in a worker, the slow ones of its children
+
+
+@contextmanager
+def watching_hooks(request: Request, reference: str, started_at: float | None = None) -> Iterator[None]:
+    """Track the hooks that run in the block. The task's function must have ended, as this replaces its overseer."""
+    now, label = time.time(), f"{request.type}[{request.id}]"
+    watch = _Watch(reference, label, os.getpid(), started_at or now, now + SLOW_SECONDS, _limit_of(request))
+    set_overseer(watch)
+    _watches.add(watch)
+    try:
+        yield
+    finally:
+        _watches.discard(watch)
+
+
+def review_hooks() -> dict[str, tuple[float, int]]:
+    """Log the hooks that have passed their limit. Return the start time and PID of slow ones, by reference."""
+    now, slow = time.time(), {}
+    for watch in _watches.copy():
+        if now >= watch.ends_at:
+            _watches.discard(watch)
+        elif now >= watch.slow_at:
+            slow[watch.reference] = (watch.started_at, watch.pid)
+            if now >= watch.started_at + watch.limit_seconds:
+                message = "Task %s has passed its time limit (%gs) in a hook, which keeps running in process %d."
+                _log.error(message, watch.label, watch.limit_seconds, watch.pid)
+                watch.limit_seconds = math.inf
+    return slow
+
+
+def _limit_of(request: Request) -> float:
+    """Return the first valid time limit. A task that has failed for an invalid one still calls its hooks."""
+    hard, soft = request.time_limits or (None, None)
+    task, worker = request.task, this_worker()
+    limits = (hard, task.time_limit, worker.time_limit, soft, task.soft_time_limit, worker.soft_time_limit)
+    return next((limit for limit in limits if limit and isinstance(limit, int | float)), math.inf)

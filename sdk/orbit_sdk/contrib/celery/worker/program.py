@@ -6,18 +6,23 @@ The command keeps Celery's flags, signals and output, but what receives the task
 the project may have reconfigured logging.
 """
 
+import contextvars
 import logging
 import math
 import os
+import queue
 import re
+import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 import click
 from celery import Celery, concurrency, signals
+from celery.apps.worker import install_cry_handler, install_rdb_handler
 from celery.beat import EmbeddedService
 from celery.utils.text import str_to_list
 from django.core.checks import run_checks
@@ -26,31 +31,29 @@ from django.db import InterfaceError, OperationalError
 
 from orbit_sdk.contract.driver_errors import database_errors_in_one_line
 from orbit_sdk.contract.limits import NAME_LENGTH_MAX
-from orbit_sdk.contrib.celery import internals
-from orbit_sdk.contrib.celery.errors import unsupported
-from orbit_sdk.contrib.celery.identity import this_process, this_worker
+from orbit_sdk.contract.stop_signals import SIGNAL_POLL_SECONDS, STOP_SIGNALS, DuplicateFilter
+from orbit_sdk.contrib.celery import internals, unsupported
 from orbit_sdk.contrib.celery.logfile import LogFile
-from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.celery.worker.controller import Controller
+from orbit_sdk.contrib.celery.project import orbit_backend, this_process, this_worker
+from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
 from orbit_sdk.contrib.celery.worker.database_wait import DatabaseWait
 from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 from orbit_sdk.contrib.celery.worker.loading import log_like_worker
-from orbit_sdk.contrib.celery.worker.main_thread import MainThread
-from orbit_sdk.contrib.celery.worker.stops import Stops
 from orbit_sdk.contrib.django.management.commands import orbit
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, TaskLibrary
 from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.internals.django import mark_as_from_command_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.stuck import WorkerStuck
+from orbit_sdk.worker.running.system.forks import guarded_forks
 from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stopping.exit_reports import process_exit
-from orbit_sdk.worker.stopping.leftovers import abandon_leftovers
+from orbit_sdk.worker.stopping.exit_reports import abandon_leftovers, process_exit
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -61,6 +64,8 @@ DEFAULT_PREFETCH_MULTIPLIER = 4  # Celery's
 HEARTBEAT_SECONDS = 2.0
 BEAT_EXIT_SECONDS = 10.0  # how long a shutdown waits for the process of `--beat`
 LAST_REPORTS_SECONDS = 5.0  # how long a shutdown tries to report results to a server that has failed
+
+DISCONNECT_SECONDS = 3.0  # how long a forced exit waits for the worker to stop
 
 
 class Worker(Controller):
@@ -317,3 +322,94 @@ def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
                 _log.critical("%s", error)
             click.echo(f"Error: {error}", file=sys.__stderr__)
             raise SystemExit(error.returncode) from None
+
+
+class Stops:
+    """A warm stop waits for running tasks. A cold one kills their processes after `worker_soft_shutdown_timeout`."""
+
+    def __init__(self, controller: Controller, worker: ExtensibleWorker) -> None:
+        self._controller = controller
+        self._worker = worker
+        self._received: dict[int, DuplicateFilter] = {}  # Signals differ in meaning, so each has its own filter.
+
+    def install(self) -> None:
+        """The worker must already be running."""
+        numbers = [*STOP_SIGNALS, signal.SIGQUIT]
+        # SIGHUP restarts the worker. A terminal also sends it when it closes, which must not cause a restart.
+        if not os.isatty(1):
+            numbers.append(signal.SIGHUP)
+        for number in numbers:
+            signal.signal(number, self._handle)
+        install_cry_handler()
+        install_rdb_handler()
+
+    @property
+    def is_requested(self) -> bool:
+        return bool(self._received)
+
+    def _handle(self, number: int, frame: object) -> None:
+        is_remapped = number == signal.SIGTERM and os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
+        is_second_interrupt = number == signal.SIGINT and number in self._received
+        is_first = not self.is_requested
+        name = signal.Signals(number).name
+        # One request can arrive twice in quick succession, for example from a terminal and from a parent process.
+        is_new_request = self._received.setdefault(number, DuplicateFilter()).admit()
+        if not is_new_request:
+            return
+        if number == signal.SIGQUIT or is_remapped or is_second_interrupt:
+            self._stop_cold(name)
+        elif is_first or self._controller.shutdown.sig == "SIGHUP":  # A later stop signal overrides a restart.
+            exitcode = 1 if number == signal.SIGINT else 0
+            self._controller.shutdown = Shutdown(name, "Warm", exitcode=exitcode)
+            self._worker.drain()
+
+    def _stop_cold(self, name: str) -> None:
+        """A second request ends the running tasks at once.
+
+        Only the prefork pool has children, which can be killed. With any other, the first request only drains the
+        worker, and the second ends the whole process.
+        """
+        controller = self._controller
+        is_repeated = controller.shutdown.how == "Cold"
+        controller.shutdown = Shutdown(name, "Cold", exitcode=1)
+        if controller.has_children:
+            soft_seconds = float(controller.app.conf.get("worker_soft_shutdown_timeout") or 0)
+            self._worker.drain_within(0.0 if is_repeated else soft_seconds)
+        elif is_repeated:
+            self._exit_with_tasks()
+        else:
+            self._worker.drain()
+
+    def _exit_with_tasks(self) -> None:
+        """Exit from the signal handler, because a task of the solo pool occupies the main thread."""
+        self._worker.drain_within(0.0)
+        try:
+            self._worker.join(DISCONNECT_SECONDS)
+        finally:
+            process_exit.exit_now(1)
+
+
+class MainThread:
+    def __init__(self) -> None:
+        # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
+        self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]]] = queue.Queue()
+
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        outcome: Future[Any] = Future()
+        self._calls.put((partial(contextvars.copy_context().run, function, *args), outcome))
+        return outcome.result()
+
+    def serve(self, is_needed: Callable[[], bool]) -> None:
+        while is_needed():
+            try:
+                # The timeout lets this thread handle signals and ask `is_needed` again.
+                function, outcome = self._calls.get(timeout=SIGNAL_POLL_SECONDS)
+            except queue.Empty:
+                continue
+            try:
+                with guarded_forks(in_main_thread=True), fresh_connections():
+                    value = function()
+            except BaseException as error:  # `call` raises it in the thread that is waiting.
+                outcome.set_exception(error)
+            else:
+                outcome.set_result(value)

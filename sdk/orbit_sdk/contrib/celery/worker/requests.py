@@ -14,11 +14,11 @@ from celery.worker.request import Request
 
 from orbit_sdk.contrib.celery import deliveries, internals
 from orbit_sdk.contrib.celery.deliveries import Ending
-from orbit_sdk.contrib.celery.identity import this_worker
-from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.contrib.celery.worker import slow_hooks
+from orbit_sdk.contrib.celery.project import this_worker
+from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.worker import presence
 from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
 from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.encoding.safe_text import text_of
@@ -96,7 +96,7 @@ def fail(request: Request, delivery: Delivery, error: Exception) -> None:
     """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if the row has changed."""
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
-        with slow_hooks.watching(request, delivery.reference):
+        with presence.watching_hooks(request, delivery.reference):
             commit.call_errbacks()
             announce_failure(request, error)
             log_failure_outside_tracer(request, error)
@@ -143,7 +143,7 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
 
     commit = Commit(request, delivery, ending, store)
     if commit.write():
-        with slow_hooks.watching(request, delivery.reference):
+        with presence.watching_hooks(request, delivery.reference):
             # The task's own errbacks are not called. But the revoke fails the task's chord, which may have errbacks.
             commit.call_errbacks()
             cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}

@@ -122,7 +122,7 @@ class Settlement:
         return revocations.revoked_at(delivery, {}) is not None
 
     def run_canceled(self, task_id: str, request: Request) -> None:
-        """End a waiting delivery as REVOKED without asking Orbit. `mass_cancels.py` knows its task to be canceled."""
+        """End a waiting delivery as REVOKED without asking Orbit. `synchronizer.py` knows its task to be canceled."""
         delivery = self._delivery
         is_linked = delivery.task_id == task_id
         if not is_linked and not delivery.task_id:

@@ -18,14 +18,14 @@ from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
 from orbit_sdk.contrib.celery import revocations
-from orbit_sdk.contrib.celery.identity import this_worker
+from orbit_sdk.contrib.celery.project import this_worker
 from orbit_sdk.contrib.celery.tenants import of_request
 from orbit_sdk.contrib.celery.worker import requests
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report, failure
-from orbit_sdk.worker.running.overseers import set_overseer
+from orbit_sdk.worker.running.processes import set_overseer
 
 HARD_LIMIT = TimeLimitExceeded.__name__
 EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is killed

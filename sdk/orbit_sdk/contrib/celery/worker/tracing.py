@@ -29,7 +29,7 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.sending import Outgoing
 from orbit_sdk.contrib.celery.stages import REQUEUED_OUTCOME
-from orbit_sdk.contrib.celery.worker import requests, results, slow_hooks
+from orbit_sdk.contrib.celery.worker import presence, requests, results
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.worker.outcomes import Fail
 
@@ -123,7 +123,9 @@ class Trace(abc.ABC):
 
     def _watch_hooks(self) -> None:
         self._hook_watch.close()
-        self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
+        self._hook_watch.enter_context(
+            presence.watching_hooks(self._request, self._delivery.reference, self._started_at)
+        )
 
     def _defer_message(self, outgoing: Outgoing) -> bool:
         """Keep a successor or one of the task's own messages for the commit. Return False for any other message.

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orbit_sdk.worker.internals.optional import configured_hook
-from orbit_sdk.worker.reporting.masking.exceptions import exc_info_of, original_of
+from orbit_sdk.worker.reporting.masking.log_records import exc_info_of, original_of
 from orbit_sdk.worker.reporting.masking.values import MASK, Mask, mask_for
 
 Item = dict[str, Any]  # an event, a breadcrumb, a span, a log line or a metric

@@ -14,7 +14,7 @@ from jobs import app
 from orbit_sdk import Done, RetryPolicy, Unknown
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.celery.worker import synchronizer, runs
+from orbit_sdk.contrib.celery.worker import synchronizer, execution
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.names import reference_of
@@ -22,7 +22,7 @@ from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.worker.databases import guard
 from tests.support.waiting import eventually
 
-runs.COMMIT_PAUSES = (0.0, 0.1)
+execution.COMMIT_PAUSES = (0.0, 0.1)
 synchronizer.ROUTINE_SECONDS = 1
 
 

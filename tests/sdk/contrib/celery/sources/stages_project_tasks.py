@@ -7,7 +7,7 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk.contrib.celery import deliveries, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
-from orbit_sdk.contrib.celery.identity import Identity, this_process
+from orbit_sdk.contrib.celery.project import Identity, this_process
 from orbit_sdk.contrib.celery.models import Delivery, State
 
 this_process.identity = Identity("celery@host", 1)

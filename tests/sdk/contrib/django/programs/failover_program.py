@@ -29,7 +29,7 @@ from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.testing import orbit_in_memory
-from orbit_sdk.worker.databases import drivers, sockets
+from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 from orbit_sdk.worker.handling.atomic import run_atomic_task
@@ -233,7 +233,7 @@ class FailoverChecks(unittest.TestCase):
         self.share_a_connection()
         closed = session_of_a_job()
         self.proxy.cut()
-        eventually(lambda: sockets.may_be_closed(drivers.descriptor_of(closed)), SECONDS)
+        eventually(lambda: drivers.may_be_closed(drivers.descriptor_of(closed)), SECONDS)
         assert session_of_a_job() is not closed
         assert drivers.is_closed(session_of_a_job(calls_project=True))
         with patch("orbit_sdk.worker.databases.sharing.AGE_SECONDS_MAX", 0):

@@ -5,13 +5,12 @@ import time
 from contextlib import suppress
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import task
-from orbit_sdk.worker.running import lingering
 from orbit_sdk.worker.running import stuck
 from orbit_sdk.worker.running import children, processes
 
 # By default, a report has two seconds before its child is killed or its worker restarts. A busy machine needs more.
 children.OVERDUE_SECONDS = processes.KILL_SECONDS = stuck.OVERDUE_SECONDS = stuck.GRACE_SECONDS = 120
-lingering.WAIT_SECONDS = 60  # The first child must be free when its task has ended.
+stuck.WAIT_SECONDS = 60  # The first child must be free when its task has ended.
 
 app = App(Config(middleware=["orbit_sdk.contrib.sentry.report_to_sentry"]))
 

@@ -9,9 +9,9 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from django.tasks.signals import task_finished
 from orbit_sdk import App, Config
-from orbit_sdk.worker.running import lingering
+from orbit_sdk.worker.running import stuck
 
-lingering.RECEIVERS_SECONDS /= 3
+stuck.RECEIVERS_SECONDS /= 3
 trace.set_tracer_provider(TracerProvider())
 app = App(Config(outbox=True))
 

@@ -25,8 +25,6 @@ __all__ = ["Unsupported"]
 class Unsupported(ConfigError):
     """An option or a command of Celery does not work on Orbit. The message says what to do instead."""
 
-    __module__ = "orbit_sdk.contrib.celery"  # Stored errors contain the public path.
-
 
 def unsupported(feature: str, advice: str) -> Unsupported:
     return Unsupported(f"Orbit does not support {feature}. {advice}.")

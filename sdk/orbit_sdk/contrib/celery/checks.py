@@ -2,8 +2,8 @@
 
 The checks of the configuration run no query and open no connection.
 
-Some packages expect Redis or RabbitMQ at the broker's URL. Others take a lock during `delay()`, which a rollback leaves
-behind.
+They also cover other packages that do not work on Orbit. Some expect Redis or RabbitMQ at the broker's URL. Others take
+a lock during `delay()`, which a rollback leaves behind.
 """
 
 import os

@@ -1,7 +1,4 @@
-"""Finds the project's Celery app, its tasks and queues, its backend in TASKS, and this process's worker.
-
-A child process has the identity of its worker.
-"""
+"""Finds the project's Celery app, its tasks and queues, its backend in TASKS, and this process's worker."""
 
 import logging
 import os
@@ -168,6 +165,8 @@ def static_routes(app: Celery) -> Iterator[object]:
 
 @dataclass(frozen=True)
 class Identity:
+    """The Celery worker to which a process belongs. A child process has the identity of its worker."""
+
     hostname: str  # the node name, as `celery worker -n` sets it
     pid: int
     time_limit: float | None = None  # Both limits apply to the tasks that have none of their own.

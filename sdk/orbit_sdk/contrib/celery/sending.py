@@ -1,7 +1,4 @@
-"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery.
-
-A revocation expires, but still applies to the steps of a canvas that was sent before its expiry.
-"""
+"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery."""
 
 import json
 import logging
@@ -252,7 +249,10 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
 
 @contextmanager
 def continuing(delivery: Delivery) -> Iterator[None]:
-    """Make the messages that the block writes belong to the canvas of `delivery`."""
+    """Make the messages that the block writes belong to the canvas of `delivery`.
+
+    They get its `origin_at`, because an expired revocation still applies to a canvas that was sent before its expiry.
+    """
     reset_token = _continued.set(delivery)
     try:
         yield

@@ -5,9 +5,6 @@ The ORM takes longer to build the statements than a short task runs. They all us
 The project's transactions lock deliveries in any order. A bulk change that held some rows while it waited for others
 could deadlock with them. So it works in *parts*, each in its own transaction. The first part is all the rows that
 nobody has locked. Each remaining row is then a part by itself, so the change holds no other row while it waits.
-
-At a stricter level, a transaction reads from the snapshot of its first query. The last task of a chord could then miss
-the results of the others, and nothing would send the chord's callback.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -191,7 +188,11 @@ def _execute(statement: str, values: Sequence[Any]) -> list[Any]:
 
 @contextmanager
 def read_committed() -> Iterator[None]:
-    """Inside a caller's transaction, the block has that transaction's level."""
+    """Open a transaction at READ COMMITTED. Inside a caller's transaction, the block has that transaction's level.
+
+    At a stricter level, a transaction reads from the snapshot of its first query. The last task of a chord could then
+    miss the results of the others, and nothing would send the chord's callback.
+    """
     connection = connections[entries.database()]
     must_set = connection.get_autocommit() and _may_be_stricter(connection) and not forbids_read_committed(connection)
     with transaction.atomic(using=connection.alias):

@@ -108,6 +108,7 @@ def _ids_behind(result: ResultBase) -> Iterator[str]:
 
 
 def takes_lock(work: Task | Signature | None) -> bool:
+    """Return whether `delay()` takes a lock outside the database, which a rollback does not release."""
     if isinstance(work, Signature):
         members = getattr(work, "tasks", None) or [work.app.tasks.get(work.task)]
         return any(map(takes_lock, members))

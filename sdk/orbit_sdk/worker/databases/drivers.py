@@ -1,6 +1,6 @@
-"""Hides the differences between the drivers for PostgreSQL and MySQL.
+"""Examines a session and its socket, in the same way for all drivers of PostgreSQL and MySQL.
 
-A `descriptor` is None if it is closed or unknown.
+A `descriptor` is None if the socket is closed or unknown.
 """
 
 import os

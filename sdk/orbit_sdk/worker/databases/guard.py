@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orbit_sdk.contract.watchdog import Request
-from orbit_sdk.worker.databases.drivers import watchdog
 lazy from orbit_sdk.worker.databases import drivers, pools
+lazy from orbit_sdk.worker.databases.drivers import watchdog
 lazy from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements

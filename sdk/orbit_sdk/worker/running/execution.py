@@ -1,11 +1,4 @@
-"""Runs one handler, and turns its result or exception into a report.
-
-An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
-garbage collection would free such a cycle, and its timing ignores how large the objects are.
-
-`traceback.clear_frames` would miss the exception's causes and the callers of its frames. Dropping `__traceback__` frees
-nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
-"""
+"""Runs one handler, and turns its result or exception into a report."""
 
 import asyncio
 import contextvars
@@ -221,7 +214,14 @@ def set_outcome(span: Any, outcome: str) -> None:
 
 
 def release_locals(*errors: BaseException, keep: BaseException | None = None) -> None:
-    """Clear the finished frames of these exceptions and their causes, except `keep`, which is still being handled."""
+    """Clear the finished frames of these exceptions and their causes, except `keep`, which is still being handled.
+
+    An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
+    garbage collection would free such a cycle, and its timing ignores how large the objects are.
+
+    `traceback.clear_frames` would miss the exception's causes and the callers of its frames. Dropping `__traceback__`
+    frees nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
+    """
     unvisited: list[BaseException | None] = list(errors)
     seen = {id(keep)}
     cleared: set[FrameType] = set()
@@ -250,7 +250,10 @@ def _clear(frame: FrameType) -> bool:
 
 
 def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
-    """`when` says whether the task is declared with steps."""
+    """Give a workflow's `enqueue()` calls idempotency keys, so that later attempts enqueue nothing twice.
+
+    `when` says whether the task is declared with steps.
+    """
     if not when or ctx._steps is None:
         return nullcontext()
     workflow = workflow_calls.Workflow(

@@ -9,9 +9,6 @@ handler, and kills itself KILL_SECONDS later. A job with `outlives_lease` should
 then kills itself only if the worker stays silent for FROZEN_SECONDS.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
-
-A child has its own process group, so it is a background job. The system stops such a group when one of its processes
-reads from the terminal or changes its modes, and no shell would continue it.
 """
 
 import io
@@ -328,7 +325,11 @@ def set_overseer(overseer: Overseer | None) -> None:
 
 
 def leave_terminal() -> None:
-    """Give this process and its programs an empty input, and make their reads from /dev/tty fail."""
+    """Give this process and its programs an empty input, and make their reads from /dev/tty fail.
+
+    A child has its own process group, so it is a background job. The system stops such a group when one of its
+    processes reads from the terminal or changes its modes, and no shell would continue it.
+    """
     try:
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
     except OSError:  # The worker has no terminal.

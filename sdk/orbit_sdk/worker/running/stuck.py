@@ -1,11 +1,7 @@
-"""Tracks the attempts whose code blocks: stuck handlers, and lingering attempts.
-
-Python cannot kill a thread or a coroutine.
+"""Tracks the attempts whose code blocks: stuck handlers, and lingering attempts. Python cannot kill their threads.
 
 The server keeps some tasks RUNNING while their handler is stuck (`Attempt.keeps_place`), and other tasks may wait for
 them. Such a handler is *hopeless* once it has outlasted its time limit by far. Only a restart then ends its task.
-
-Observers normally end at once. The outcome is reported after them, so that whoever reads it also sees their effects.
 """
 
 from orbit_sdk.errors import OrbitError
@@ -79,7 +75,11 @@ class StuckHandlers:
 
 
 class LingeringAttempts:
-    """Except for `note_outcome`, it is used only in the connection's loop."""
+    """Tracks the attempts whose outcome is known, but whose observers or cleanup still run.
+
+    Observers normally end at once. The outcome is reported after them, so that whoever reads it also sees their
+    effects. Except for `note_outcome`, this is used only in the connection's loop.
+    """
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases

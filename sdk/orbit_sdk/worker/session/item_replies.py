@@ -1,7 +1,4 @@
-"""Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`.
-
-Any message may have been lost, so the worker compares its attempts with those in `welcome`.
-"""
+"""Applies what the server says of each attempt: in its replies to batches, and in `welcome` after a reconnect."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -161,6 +158,8 @@ _ITEM_HANDLERS: dict[type, Callable[[ItemReplies, Any, Any, float, float], None]
 
 
 class Resumption:
+    """Resumes a session. Any message may have been lost, so this compares the attempts with those in `welcome`."""
+
     def __init__(self, host: Host, slots: Slots, outgoing: Outgoing, late: LateWork, *, is_draining: bool) -> None:
         self._host = host
         self._slots = slots

@@ -1,9 +1,7 @@
 """Queues what a worker has to send, and packs as much into frames as `Requests` has room for.
 
-Progress is sent with a renewal, so new progress makes one early.
-
-Handlers without a lease (`LateWork.running`) are renewed too, only to show that they still run. The server rejects
-progress after a `finish`, so `finish_after_progress` queues that once the last progress has been sent.
+Progress is sent with the renewal of a lease, so new progress makes one early. The server rejects progress after a
+`finish`, so `finish_after_progress` queues that once the last progress has been sent.
 """
 
 from collections import deque

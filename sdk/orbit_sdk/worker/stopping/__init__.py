@@ -5,5 +5,5 @@ attempt *hangs* once it is not expected to end. *Leftovers* are the threads, poo
 running. The *command* is the program that runs the worker, such as `manage.py orbit`. The *reporter* and the *waiter*
 are programs that outlast the worker, to report the attempts that ended with it.
 
-Start with `draining.py` and `draining.py`.
+Start with `draining.py`.
 """

@@ -1,7 +1,4 @@
-"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
-
-It does no I/O and reads no clock.
-"""
+"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process."""
 
 import asyncio
 import enum
@@ -174,7 +171,10 @@ _WITH_DEADLINE = frozenset({StopReason.DRAIN_REQUESTED, StopReason.STOP_REQUESTE
 
 
 class Stopping:
-    """`stop`, `drain` and `restart` return whether the drain timeout begins."""
+    """Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock.
+
+    `stop`, `drain` and `restart` return whether the drain timeout begins.
+    """
 
     def __init__(self, *, key_holding_seconds: float) -> None:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.

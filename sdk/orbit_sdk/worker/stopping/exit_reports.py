@@ -1,4 +1,4 @@
-"""Reports the attempts that outlast a drain, once this process has exited.
+"""Lets a worker's process exit despite its leftovers, and then reports the attempts that have outlasted its drain.
 
 Nothing but the end of the process can stop a handler's thread. If an attempt were reported earlier, its retry could run
 alongside the handler.
@@ -6,8 +6,6 @@ alongside the handler.
 When a command exits, a container or a service manager kills its other processes, including the reporter. So the command
 uses `exec` to become the waiter instead. That ends every thread, but the process ID and the command's own server stay
 alive until the reports are sent.
-
-Python would wait for them without a time limit.
 """
 
 import atexit
@@ -161,7 +159,7 @@ process_exit = ProcessExit()
 
 
 def abandon_leftovers(*, at: float, status: int) -> None:
-    """Let the interpreter's exit wait for leftovers only until `at`, and then end the process with `status`."""
+    """Let the exit wait for leftovers only until `at`, and then end the process with `status`. Python sets no limit."""
     exiting = threading.Event()
     joined = threading.Event()
     timer = ExitTimer(status)

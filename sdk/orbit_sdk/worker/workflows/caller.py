@@ -1,4 +1,4 @@
-"""Declares what workflows need of `Context` and `OfferedTask`, to avoid an import cycle."""
+"""Defines `ctx.task`, and declares what else workflows need of `Context`, which they cannot import."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -10,27 +10,12 @@ from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 
-class CallingTask(Protocol):
-    task_id: str
-    queue_id: str
-    handler: str
-    attempt: int
-    origin: str | None
-    priority: int
-    sensitive: bool
-    sequence_key: str | None
-    tags: Sequence[str]
-
-    @property
-    def available_at(self) -> datetime: ...
-
-
 class Caller(Protocol):
     attempt_id: str
     fencing_token: str
 
     @property
-    def task(self) -> CallingTask: ...
+    def task(self) -> OfferedTask: ...
 
     @property
     def attempt(self) -> int: ...

@@ -1,4 +1,4 @@
-"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`."""
+"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`, and derives their keys."""
 
 import threading
 from collections import Counter, defaultdict
@@ -152,6 +152,8 @@ def adopt(parent: Parent, children: Iterable[SubmitTask]) -> list[SubmitTask]:
 
 
 class ChildKeys:
+    """Derives the idempotency keys of `ctx.publish`, so that a call has the same key in every attempt."""
+
     def __init__(self, task_id: str) -> None:
         self._prefix = key_prefix(task_id)
         self._handler: object = None  # the thread and the asyncio task in which the handler runs

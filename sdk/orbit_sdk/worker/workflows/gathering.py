@@ -20,7 +20,7 @@ from orbit_sdk.errors import IdempotencyConflict, PayloadTooLarge
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
-from orbit_sdk.worker.workflows.caller import CallingTask
+from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, has_room, require_room
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, content_of, positions
@@ -46,7 +46,7 @@ class Gather:
 
 class Gathers:
     def __init__(
-        self, task: CallingTask, journal: Journal, waits: Waits, now: Callable[[], datetime], numbers: Numbers
+        self, task: OfferedTask, journal: Journal, waits: Waits, now: Callable[[], datetime], numbers: Numbers
     ) -> None:
         self._task = task
         self._task_id = task.task_id

@@ -186,6 +186,8 @@ def _has_members(value: object, *members: str) -> TypeGuard[dict[str, Any]]:
 
 @dataclass(frozen=True)
 class Fingerprint:
+    """Shows whether a resumed task asks for the children that an earlier attempt submitted."""
+
     ordered: str
     unordered: str
 

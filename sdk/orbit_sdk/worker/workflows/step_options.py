@@ -2,9 +2,6 @@
 
 A once step's reconcile function is recorded with the step's arguments, so that any worker can call it. Running the task
 again up to the step would repeat the code before it, and could compute other arguments.
-
-Typing allows no keyword after `*args: P.args`, so each number of positional arguments has an overload. No value fits
-the parameter `_`, so a surplus argument is not mistaken for `once`.
 """
 
 import inspect
@@ -175,6 +172,9 @@ def _find(path: str) -> object:
         return None
 
 
+# This lets a type checker compare the arguments of `ctx.step` with the parameters of the step's function. Typing allows
+# no keyword after `*args: P.args`, so each number of positional arguments has an overload. No value fits the parameter
+# `_`, so a surplus argument is not mistaken for `once`.
 class StepMethod(Protocol):
     """Runs a function as a durable step. The result is Any: it is a coroutine if the calling task is async."""
 

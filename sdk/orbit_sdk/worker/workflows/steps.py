@@ -38,7 +38,7 @@ from orbit_sdk.worker.outcomes import (
 )
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import BranchChildren, catch_up, current_task
-from orbit_sdk.worker.workflows.caller import CallingTask
+from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
@@ -72,7 +72,7 @@ class Steps:
 
     def __init__(
         self,
-        task: CallingTask,
+        task: OfferedTask,
         recorded: Sequence[Mapping[str, Any]],
         report: ReportStep,
         *,

@@ -17,7 +17,7 @@ from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended
 from orbit_sdk.worker.workflows import step_codec
-from orbit_sdk.worker.workflows.caller import CallingTask
+from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.journal import Journal, kind_changed
 from orbit_sdk.worker.workflows.step_codec import WaitKind, decode_deadline, encode_deadline
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
@@ -28,7 +28,7 @@ NO_DEFAULT: Any = object()  # Without a `default`, a timeout raises.
 
 
 class Waits:
-    def __init__(self, task: CallingTask, journal: Journal, now: Callable[[], datetime]) -> None:
+    def __init__(self, task: OfferedTask, journal: Journal, now: Callable[[], datetime]) -> None:
         self.pending: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
         # The server woke the task no earlier than this, whatever the local clock says.
         self.woken_at = task.available_at

@@ -59,6 +59,8 @@ async def _acknowledged(future: Future[Any]) -> Any:
 
 
 class CoroutineSteps:
+    """Tracks the steps and waits of an async handler, which may outlive it or never be awaited."""
+
     def __init__(self) -> None:
         self._created: list[Coroutine[Any, Any, Any]] = []
         self._running: set[asyncio.Future[None]] = set()

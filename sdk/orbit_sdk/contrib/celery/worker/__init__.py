@@ -1,8 +1,8 @@
 """Runs Celery tasks in `celery worker` and `manage.py orbit`.
 
 `program.py` and `controller.py` start the process, and `library.py` adds the tasks to Orbit's worker. An attempt passes
-through `execution.py`, `execution.py`, `tracing.py` and `commits.py`. `synchronizer.py` and `settling.py` tell Celery
-the outcomes that no attempt has stored.
+through `execution.py`, `tracing.py` and `commits.py`. `synchronizer.py` and `settling.py` tell Celery the outcomes
+that no attempt has stored.
 
 - The *controller* replaces Celery's worker object. A parameter named `worker` is always Orbit's worker.
 - A *child* is a process that runs tasks. It can give the worker an *overseer*, which the worker calls several times a

@@ -236,6 +236,8 @@ def _with_tenant(request: Request, ctx: Context, payload: Any) -> Iterator[None]
 
 
 class Run(Trace):
+    """Calls the function with its time limits and Orbit's options, and stores its ending despite short outages."""
+
     def __init__(self, ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> None:
         super().__init__(request, delivery)
         self._ctx = ctx

@@ -1,10 +1,8 @@
 """Lists a worker in the project's database, where `control.ping()` and `inspect()` find it.
 
-Hooks run after a task has ended, and occupy its slot. The row therefore lists the tasks whose hooks are slow, so that
-`inspect().active()` shows why the worker is busy.
-
-A hook that hangs occupies a slot although its task has ended. So tasks with slow hooks appear in `inspect().active()`,
-and the log names those that overrun their time limit.
+Hooks and errbacks run after a task has ended, and no time limit stops them, but they occupy its slot. The row therefore
+lists the tasks whose hooks are slow, so that `inspect().active()` shows why the worker is busy. The log names those
+that overrun their time limit.
 
 `review_hooks` runs in the worker's process, but hooks usually run in a child, which therefore sends the worker a copy
 of its `_Watch` as the attempt's overseer.

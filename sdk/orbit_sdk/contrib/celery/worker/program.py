@@ -325,7 +325,10 @@ def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
 
 
 class Stops:
-    """A warm stop waits for running tasks. A cold one kills their processes after `worker_soft_shutdown_timeout`."""
+    """Gives signals the meaning that they have in Celery.
+
+    A warm stop waits for running tasks. A cold one kills their processes after `worker_soft_shutdown_timeout`.
+    """
 
     def __init__(self, controller: Controller, worker: ExtensibleWorker) -> None:
         self._controller = controller
@@ -390,6 +393,8 @@ class Stops:
 
 
 class MainThread:
+    """Runs calls in the main thread, where Celery runs `worker_ready` and the tasks of its solo pool."""
+
     def __init__(self) -> None:
         # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
         self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]]] = queue.Queue()

@@ -10,9 +10,6 @@ To *settle* a delivery is to compare it with its task, and tell Celery what is m
 
 A synchronizer *claims* a delivery by setting `check_at` to a time in the future. The claim lasts while the row has that
 exact value, so a new ending, which resets `check_at`, ends it. If the process dies, the check becomes due again.
-
-Storing each result alone would take a request to Orbit and a transaction. A batch reads the messages from the outbox,
-stores many results per transaction, and sends `task_revoked` after each commit.
 """
 
 import logging
@@ -287,7 +284,11 @@ def _settle_mass_cancel(app: Celery, client: OrbitClient, entry_ids: Sequence[in
 
 
 class _Batch:
-    """The dictionaries are keyed by each delivery's reference."""
+    """Stores Celery's results for many canceled tasks. The dictionaries are keyed by each delivery's reference.
+
+    Storing each result alone would take a request to Orbit and a transaction. A batch reads the messages from the
+    outbox, stores many results per transaction, and sends `task_revoked` after each commit.
+    """
 
     def __init__(self, app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
         self._app = app

@@ -1,7 +1,4 @@
-"""Masks the records of `logging`, and structlog's events if it is imported.
-
-The exception itself cannot be changed, because the task may still handle it, and its frames may still be running.
-"""
+"""Masks the records of `logging`, and structlog's events if it is imported."""
 
 import logging
 import sys
@@ -110,6 +107,10 @@ def _error_in(exc_info: object) -> BaseException | None:
 
 
 def masked_exc_info(error: BaseException, mask: Mask) -> ExcInfo:
+    """Copy an exception for log handlers: the same class name and lines, a masked message, and no local variables.
+
+    The exception itself cannot be changed, because the task may still handle it, and its frames may still be running.
+    """
     error = original_of(error)
     copies: dict[int, BaseException] = {}
 

@@ -12,8 +12,8 @@ from django.utils import timezone
 from bench.admin_pages.growth import Case
 from orbit_sdk import SubmitTask
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS, BY_AGE, BY_PRIORITY
-from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.storage import deliveries
 from orbit_sdk.contrib.django.checks import outbox_checks
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries

@@ -1,6 +1,7 @@
 """Replaces Celery's broker and worker in a Django project. See docs/start/from-celery.md.
 
-This package writes each Celery message to the outbox (`sending.py`), and runs it as one of Orbit's tasks (`worker/`).
+This package writes each Celery message to the outbox (`outgoing/`), follows it in tables of its own (`storage/`), and
+runs it as one of Orbit's tasks (`worker/`). `installation.py`, `transport.py` and `control.py` connect it to Celery.
 
 - A *delivery* is the row that follows one message through its retries and replays, and records what Celery has been
   told about it. Its primary key is the reference of the message's outbox entry. `stages.py` has its state machine.

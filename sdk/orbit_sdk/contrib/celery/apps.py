@@ -27,7 +27,8 @@ class OrbitCeleryConfig(AppConfig):
     def ready(self) -> None:
         if not apps.is_installed("orbit_sdk.contrib.django"):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
-        from orbit_sdk.contrib.celery import checks, internals, transactions
+        from orbit_sdk.contrib.celery import checks, internals
+        from orbit_sdk.contrib.celery.outgoing import transactions
 
         internals.check_project()
         transactions.install()

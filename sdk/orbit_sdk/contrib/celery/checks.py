@@ -21,12 +21,13 @@ from django.conf import settings
 from django.core.checks import WARNING, CheckMessage, Error, Warning
 from django.db import connections, router
 
-from orbit_sdk.contrib.celery import internals, statements
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import SCHEME, reads_from_orbit, uses_orbit
 from orbit_sdk.contrib.celery.installation import BACKEND_ADVICE, CONTROL
 from orbit_sdk.contrib.celery.internals import all_apps, library_problems
 from orbit_sdk.contrib.celery.options import NAMES, options_of
-from orbit_sdk.contrib.celery.priorities import REDIS_PRIORITY_OPTIONS, check_order
+from orbit_sdk.contrib.celery.outgoing.priorities import REDIS_PRIORITY_OPTIONS, check_order
+from orbit_sdk.contrib.celery.outgoing.transactions import LOCKING_PACKAGES, SINGLETON, is_based_on
 from orbit_sdk.contrib.celery.project import (
     CHOICE_ADVICE,
     all_tasks,
@@ -36,8 +37,8 @@ from orbit_sdk.contrib.celery.project import (
     orbit_backend,
     unclear_choice,
 )
+from orbit_sdk.contrib.celery.storage import statements
 from orbit_sdk.contrib.celery.tenants import tenant_headers
-from orbit_sdk.contrib.celery.transactions import LOCKING_PACKAGES, SINGLETON, is_based_on
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
 from orbit_sdk.contrib.celery.worker import bootsteps
 from orbit_sdk.contrib.django.checks.project import check_engine

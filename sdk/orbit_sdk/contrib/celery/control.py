@@ -80,7 +80,7 @@ class OrbitControl(Control):
 
 
 def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    from orbit_sdk.contrib.celery import inspection  # It needs Django's apps.
+    from orbit_sdk.contrib.celery.storage import inspection  # It needs Django's apps.
 
     if command in _REVOKING:
         answer = _revoke(app, command, arguments)
@@ -91,7 +91,7 @@ def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, 
 
 
 def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
-    from orbit_sdk.contrib.celery import revocations  # It needs Django's apps.
+    from orbit_sdk.contrib.celery.storage import revocations  # It needs Django's apps.
 
     terminates = command == "terminate" or arguments.get("terminate")
     # The signal 0 lets a running task finish.

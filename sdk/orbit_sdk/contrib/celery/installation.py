@@ -13,9 +13,10 @@ from celery.utils.imports import instantiate
 from celery.worker import WorkController
 from kombu.transport import TRANSPORT_ALIASES
 
-from orbit_sdk.contrib.celery import internals, messages, unsupported, workflow_ids
+from orbit_sdk.contrib.celery import internals, messages, unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.logfile import LogFile
+from orbit_sdk.contrib.celery.outgoing import workflow_ids
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.checking import require
 
@@ -59,7 +60,7 @@ def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
         from orbit_sdk.contrib.celery.project import require_django
 
         require_django()
-        from orbit_sdk.contrib.celery import sending
+        from orbit_sdk.contrib.celery.outgoing import sending
 
         with sending.batching_members():
             return apply_async(members, *args, **options)
@@ -81,7 +82,7 @@ def _prepare_beat(sender: Any, **kwargs: object) -> None:
         from orbit_sdk.contrib.celery.project import require_django
 
         require_django()
-        from orbit_sdk.contrib.celery import beat
+        from orbit_sdk.contrib.celery.outgoing import beat
 
         beat.pause_during_outages(sender.scheduler)
 

@@ -27,7 +27,8 @@ class QueueLengths:
 
     def llen(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import connections, deliveries
+        from orbit_sdk.contrib.celery import connections
+        from orbit_sdk.contrib.celery.storage import deliveries
 
         count = partial(deliveries.queue_length, queue)
         return outside_event_loop(partial(connections.reconnecting, count))
@@ -42,7 +43,7 @@ class Channel(ChannelHooks, virtual.Channel):
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
         require_django()
-        from orbit_sdk.contrib.celery import sending
+        from orbit_sdk.contrib.celery.outgoing import sending
 
         if not {"task", "id"} <= message["headers"].keys():
             _refuse_other_message(exchange, routing_key)
@@ -88,7 +89,8 @@ class Channel(ChannelHooks, virtual.Channel):
 
     def discard_messages(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import connections, revocations
+        from orbit_sdk.contrib.celery import connections
+        from orbit_sdk.contrib.celery.storage import revocations
 
         purge = partial(revocations.purge, queue)
         return outside_event_loop(partial(connections.reconnecting, purge))

@@ -14,10 +14,12 @@ from celery.backends.base import DisabledBackend
 from celery.worker.request import Request
 from django.db import connections, transaction
 
-from orbit_sdk.contrib.celery import deliveries, internals, revocations, sending
-from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.outgoing import sending
+from orbit_sdk.contrib.celery.storage import deliveries, revocations
+from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import own_statements, project_statements
 

@@ -16,7 +16,7 @@ from celery.worker.request import Request
 from orbit_sdk.contract.celery_calls import REPRS, signatures_in
 from orbit_sdk.contrib.celery import internals, tenants
 from orbit_sdk.contrib.celery.messages import SECRECY, Secrecy
-from orbit_sdk.contrib.celery.secrecy import MASKED_REPRS, passing_on
+from orbit_sdk.contrib.celery.outgoing.secrecy import MASKED_REPRS, passing_on
 from orbit_sdk.worker.reporting.masking.scopes import also_masking, masked, masked_json, masks_logging
 from orbit_sdk.worker.reporting.masking.values import values_in
 

@@ -18,11 +18,13 @@ from django.core.cache import close_caches
 from django.db import DataError, connections, transaction
 from kombu.exceptions import EncodeError
 
-from orbit_sdk.contrib.celery import deliveries, internals, revocations, sending, tenants
-from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery import internals, tenants
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
+from orbit_sdk.contrib.celery.outgoing import sending
+from orbit_sdk.contrib.celery.storage import deliveries, revocations
+from orbit_sdk.contrib.celery.storage.deliveries import Ending
 from orbit_sdk.contrib.celery.worker import late_endings, rate_limits, requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
 from orbit_sdk.contrib.celery.worker.commits import Commit

@@ -17,11 +17,11 @@ from celery.exceptions import TimeLimitExceeded
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from orbit_sdk.contrib.celery import deliveries, revocations, stages
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import submission_options
-from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.storage import deliveries, revocations, stages
+from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.celery.worker import requests
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.sharing.pooling import release_connections

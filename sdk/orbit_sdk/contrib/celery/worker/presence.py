@@ -23,9 +23,9 @@ from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX, heartbeat_file_of
 from orbit_sdk.contrib.celery.models import Worker
 from orbit_sdk.contrib.celery.project import this_worker
+from orbit_sdk.contrib.celery.storage.inspection import SILENCE_SECONDS_MAX, heartbeat_file_of
 from orbit_sdk.contrib.django.sharing.heartbeat_files import ROW_LIFETIME
 from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.worker.polling import poll

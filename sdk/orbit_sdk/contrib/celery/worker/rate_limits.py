@@ -13,7 +13,7 @@ from celery.utils.time import rate
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.models import RateLimit
-from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.encoding.names import reference_of

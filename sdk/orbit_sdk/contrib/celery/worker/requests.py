@@ -12,12 +12,13 @@ from celery import Task, signals, states
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker.request import Request
 
-from orbit_sdk.contrib.celery import deliveries, internals
-from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.project import this_worker
-from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.storage import deliveries
+from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.celery.worker import presence
 from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
 from orbit_sdk.contrib.celery.worker.concealing import concealed

@@ -21,10 +21,11 @@ from celery.worker.request import Request
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contrib.celery import deliveries, revocations, tenants
+from orbit_sdk.contrib.celery import tenants
 from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy, as_text, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
-from orbit_sdk.contrib.celery.stages import Stage, stage_of
+from orbit_sdk.contrib.celery.storage import deliveries, revocations
+from orbit_sdk.contrib.celery.storage.stages import Stage, stage_of
 from orbit_sdk.contrib.celery.worker import requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.concealing import concealing

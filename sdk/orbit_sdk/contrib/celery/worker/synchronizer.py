@@ -28,9 +28,10 @@ from django.db.models import QuerySet
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contract.limits import ENDINGS_MAX, HANDLERS_MAX, EndingKind
-from orbit_sdk.contrib.celery import deliveries, internals, revocations, statements
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.storage import deliveries, revocations, statements
 from orbit_sdk.contrib.celery.worker import presence
 from orbit_sdk.contrib.celery.worker.commits import call_hook
 from orbit_sdk.contrib.celery.worker.concealing import concealed

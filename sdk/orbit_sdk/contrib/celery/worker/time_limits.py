@@ -17,8 +17,8 @@ from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
-from orbit_sdk.contrib.celery import revocations
 from orbit_sdk.contrib.celery.project import this_worker
+from orbit_sdk.contrib.celery.storage import revocations
 from orbit_sdk.contrib.celery.tenants import of_request
 from orbit_sdk.contrib.celery.worker import requests
 from orbit_sdk.contrib.django.sharing.pooling import release_connections

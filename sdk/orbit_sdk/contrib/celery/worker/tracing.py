@@ -22,13 +22,14 @@ from celery.exceptions import Reject, Retry, TaskError, TaskPredicate
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
-from orbit_sdk.contrib.celery import internals, sending
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
-from orbit_sdk.contrib.celery.sending import Outgoing
-from orbit_sdk.contrib.celery.stages import REQUEUED_OUTCOME
+from orbit_sdk.contrib.celery.outgoing import sending
+from orbit_sdk.contrib.celery.outgoing.sending import Outgoing
+from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.stages import REQUEUED_OUTCOME
 from orbit_sdk.contrib.celery.worker import presence, requests, results
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.worker.outcomes import Fail

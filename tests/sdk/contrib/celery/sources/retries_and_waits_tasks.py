@@ -8,7 +8,7 @@ from celery.exceptions import Reject, Retry
 from django.db import connection
 from jobs import app
 from orbit_sdk import RetryPolicy
-from orbit_sdk.contrib.celery import deliveries
+from orbit_sdk.contrib.celery.storage import deliveries
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django.models import OutboxEntry
 

@@ -5,8 +5,8 @@ from unittest import mock
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from orbit_sdk.contrib.celery import deliveries, revocations
-from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.storage import deliveries, revocations
+from orbit_sdk.contrib.celery.storage.deliveries import Ending
 from orbit_sdk.contrib.celery.project import Identity, this_process
 from orbit_sdk.contrib.celery.models import Delivery, State
 
@@ -73,13 +73,13 @@ def read():
 
 
 def stages():
-    from orbit_sdk.contrib.celery.stages import stage_of
+    from orbit_sdk.contrib.celery.storage.stages import stage_of
 
     return {row.pk: stage_of(row).name for row in Delivery.objects.all()}
 
 
 def apply_without_transitions(event):
-    from orbit_sdk.contrib.celery.stages import TRANSITIONS
+    from orbit_sdk.contrib.celery.storage.stages import TRANSITIONS
 
     with mock.patch.dict(TRANSITIONS, {step: {} for step in TRANSITIONS}):
         return apply(event)

@@ -44,7 +44,7 @@ Callback = Callable[[], object]
 _OUTBOX_METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
 _WITHOUT_EFFECT = (str, int, float, list, dict, len, timedelta, timezone.now)
 # Orbit's own callbacks, such as the relay's wake-up, run late but postpone nothing.
-_OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.transactions")
+_OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.outgoing.transactions")
 _RAISED = "an on_commit callback raised %s"
 _CAN_BE_LOST = (
     "the on_commit callback %s wrote to the outbox after the commit, so a crash could have lost that call. "

@@ -15,15 +15,17 @@ from django.db import Error as DatabaseError
 from django.db import connections, transaction
 
 from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
-from orbit_sdk.contrib.celery import beat, statements, tenants, unsupported, workflow_ids
+from orbit_sdk.contrib.celery import tenants, unsupported
 from orbit_sdk.contrib.celery.connections import outside_event_loop, reconnecting
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
-from orbit_sdk.contrib.celery.priorities import orbit_level
+from orbit_sdk.contrib.celery.outgoing import beat, workflow_ids
+from orbit_sdk.contrib.celery.outgoing.priorities import orbit_level
+from orbit_sdk.contrib.celery.outgoing.secrecy import classified, masking_errors_of
+from orbit_sdk.contrib.celery.outgoing.transactions import note_sent
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
-from orbit_sdk.contrib.celery.secrecy import classified, masking_errors_of
-from orbit_sdk.contrib.celery.transactions import note_sent
+from orbit_sdk.contrib.celery.storage import statements
 from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.names import reference_of

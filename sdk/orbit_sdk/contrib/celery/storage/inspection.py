@@ -19,10 +19,10 @@ from django.db import router
 from django.db.models import Q, QuerySet
 from kombu.exceptions import ContentDisallowed, DecodeError
 
-from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
+from orbit_sdk.contrib.celery.storage import deliveries
 from orbit_sdk.contrib.celery.tenants import visible
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import controls, entries

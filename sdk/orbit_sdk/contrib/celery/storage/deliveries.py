@@ -15,12 +15,12 @@ from typing import Any
 
 from django.db.models import QuerySet
 
-from orbit_sdk.contrib.celery import stages, statements
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.project import this_worker
-from orbit_sdk.contrib.celery.stages import Stage, Step, stage_of
-from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.storage import stages, statements
+from orbit_sdk.contrib.celery.storage.stages import Stage, Step, stage_of
+from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.atomic.databases import has_table
 from orbit_sdk.encoding.names import reference_of

@@ -21,10 +21,11 @@ from kombu.utils import json as kombu_json
 
 from orbit_sdk.contract.outbox import tree_cancels
 from orbit_sdk.contract.outbox.commands import CANCELS_MAX
-from orbit_sdk.contrib.celery import deliveries, inspection, stages, statements, tenants
+from orbit_sdk.contrib.celery import tenants
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
 from orbit_sdk.contrib.celery.project import orbit_backend
-from orbit_sdk.contrib.celery.statements import read_committed
+from orbit_sdk.contrib.celery.storage import deliveries, inspection, stages, statements
+from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox import controls, entries
 from orbit_sdk.contrib.django.sharing.destinations import destination_of

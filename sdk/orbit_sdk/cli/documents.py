@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from typer import BadParameter
 
-from orbit_sdk.cli.session import session
+from orbit_sdk.cli.invocation import session
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, parse_document, split_lines
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.batches import BatchItem

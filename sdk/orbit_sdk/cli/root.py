@@ -9,9 +9,9 @@ import typer
 from typer.core import TyperGroup
 
 from orbit_sdk.cli.commands import dead_letters, plans, queues, sequences, setup, submitting, tasks, worker, workers
+from orbit_sdk.cli.invocation import ExitCode, print_json, session
 from orbit_sdk.cli.options import checked_duration
 from orbit_sdk.cli.project import Project
-from orbit_sdk.cli.session import ExitCode, print_json, session
 from orbit_sdk.contract.version import VERSION
 from orbit_sdk.encoding.safe_text import escape_line, escape_text
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal

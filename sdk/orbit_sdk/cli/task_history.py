@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 
-from orbit_sdk.cli.session import session
+from orbit_sdk.cli.invocation import session
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import EventType, TaskState

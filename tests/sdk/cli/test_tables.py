@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
-from orbit_sdk.cli.session import render_table
+from orbit_sdk.cli.invocation import render_table
 
 HEADERS = ("task", "queue", "state", "error")
 ROW = ("01a22fe3726477df9b0812ae93aac8ad", "报表-夜间", "READY", "-")

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 from typer import BadParameter, Exit, Option, confirm
 
+from orbit_sdk.cli.invocation import ExitCode, session
 from orbit_sdk.cli.options import Children, FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
-from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
 from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.models.run_now import RunNowResult

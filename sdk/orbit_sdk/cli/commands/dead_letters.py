@@ -9,8 +9,8 @@ lazy from rich.progress import Progress
 
 from orbit_sdk.cli.commands.submitting import BATCH_HEADERS, batch_exit_code, batch_row
 from orbit_sdk.cli.commands.tasks import LIST_HEADERS, summary_row
+from orbit_sdk.cli.invocation import session
 from orbit_sdk.cli.options import Cursor, Limit, NewPriority, Queue, TagFilter, one_tag
-from orbit_sdk.cli.session import session
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.states import BatchStatus, TaskState
 

@@ -11,8 +11,8 @@ from typing import Annotated, Any, NamedTuple
 from typer import Argument, BadParameter, Option, Typer
 
 from orbit_sdk.cli.documents import read_plan_file
+from orbit_sdk.cli.invocation import cell_text, session
 from orbit_sdk.cli.options import Cursor, Key, Limit, normalized_id
-from orbit_sdk.cli.session import cell_text, session
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.models.plans import Plan
 

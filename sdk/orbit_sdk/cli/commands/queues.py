@@ -9,8 +9,8 @@ from rich.text import Text
 from typer import Argument, BadParameter, Option, Typer
 lazy from rich.live import Live
 
+from orbit_sdk.cli.invocation import cell_text, render_table, session
 from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration, parse_count, parse_rate
-from orbit_sdk.cli.session import cell_text, render_table, session
 from orbit_sdk.client.blocking import UNSET
 from orbit_sdk.contract.limits import KEY_WEIGHT_MAX, KEY_WEIGHT_MIN
 from orbit_sdk.encoding.names import checked_name

@@ -8,8 +8,8 @@ from typing import Annotated
 from typer import Argument, Typer
 
 from orbit_sdk.cli.commands.tasks import LIST_HEADERS, summary_row
+from orbit_sdk.cli.invocation import session
 from orbit_sdk.cli.options import Cursor, Limit
-from orbit_sdk.cli.session import session
 
 app = Typer(help="Inspect sequences (tasks that run in order).", no_args_is_help=True)
 

@@ -12,7 +12,7 @@ from email.utils import parsedate_to_datetime
 import httpx2
 from typer import Exit
 
-from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.cli.invocation import ExitCode, session
 from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.transport import proxy_for
 from orbit_sdk.contract.version import VERSION

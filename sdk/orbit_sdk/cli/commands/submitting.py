@@ -10,9 +10,9 @@ from typer import Argument, BadParameter, Exit, Option
 
 from orbit_sdk.cli.commands.tasks import wait_and_exit
 from orbit_sdk.cli.documents import parse_json, read_batch_file, read_task_file
+from orbit_sdk.cli.invocation import ExitCode, session
 from orbit_sdk.cli.loading import load_task
 from orbit_sdk.cli.options import checked_wait
-from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.contract.limits import DEBOUNCE_WAIT_MS_MAX, HORIZON_MS_MAX
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import without_none

@@ -10,6 +10,7 @@ from orbit_sdk.cli import task_history
 from orbit_sdk.cli.commands.bulk import cancel_all, report_refused, run_all_now
 from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
+from orbit_sdk.cli.invocation import ExitCode, cell_text, session
 from orbit_sdk.cli.options import (
     Children,
     Cursor,
@@ -23,7 +24,6 @@ from orbit_sdk.cli.options import (
     normalized_id,
     one_tag,
 )
-from orbit_sdk.cli.session import ExitCode, cell_text, session
 from orbit_sdk.contract.celery_calls import shown_payload
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.errors import IdempotencyConflict

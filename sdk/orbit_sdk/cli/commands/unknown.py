@@ -11,8 +11,8 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option, confirm
 
+from orbit_sdk.cli.invocation import ExitCode, session
 from orbit_sdk.cli.options import Queue, TagFilter, normalized_id, one_tag
-from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.client.bulk import DECISIONS
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.errors import InvalidArgument, InvalidRequest, OrbitError, PermissionDenied

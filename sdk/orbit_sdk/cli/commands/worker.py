@@ -15,8 +15,8 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option
 
+from orbit_sdk.cli.invocation import ExitCode, session
 from orbit_sdk.cli.loading import load_worker_target
-from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.safe_text import escape_text
 lazy from orbit_sdk.app import App

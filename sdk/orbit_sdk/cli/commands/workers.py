@@ -4,8 +4,8 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
+from orbit_sdk.cli.invocation import cell_text, session
 from orbit_sdk.cli.options import Cursor, Limit, Queue, normalized_id
-from orbit_sdk.cli.session import cell_text, session
 from orbit_sdk.models.queues import ConnectedWorker
 
 HANDLERS_SHOWN = 3

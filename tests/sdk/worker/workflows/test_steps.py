@@ -8,8 +8,8 @@ import pytest
 
 from orbit_sdk import ConfigError, Context, Fail, RetryPolicy, SubmitTask, Unknown, Worker
 from orbit_sdk.app import App, Config, chain, chord, group
+from orbit_sdk.cli.invocation import Session
 from orbit_sdk.cli.root import run
-from orbit_sdk.cli.session import Session
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory, run_handler
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.workflows import publishing

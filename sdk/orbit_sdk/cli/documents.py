@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from typer import BadParameter
 
-from orbit_sdk.cli.invocation import session
+from orbit_sdk.cli.invocation import invocation
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, parse_document, split_lines
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.batches import BatchItem
@@ -82,7 +82,7 @@ def read_plan_file(path: Path) -> Any:
         queue = _queue(plain["task"], f"{_name(path)}: task")
         task = {"handler_version": "v1", "payload_version": "v1", **definition["task"]}
         task.pop("queue", None)
-        task["queue_id"] = session.credentials.queue_id(queue, place="definition.task.queue")
+        task["queue_id"] = invocation.credentials.queue_id(queue, place="definition.task.queue")
         if "retry" in task:
             task["retry"] = _with_upper_case(task["retry"], "mode")
         definition["task"] = task

@@ -65,7 +65,7 @@ class _FirstPageClient(OrbitClient):
         return iter(self.call(call).items if call else ())
 
 
-class Session:
+class Invocation:
     def start(self, *, json: bool, timeout: float, project: Project | None = None) -> None:
         """Begin a run. The root command calls this before any other command, in place of a constructor."""
         vars(self).clear()
@@ -178,7 +178,7 @@ def print_json(value: Any, stream: TextIO) -> None:
     print(escape(encode_text(value)), file=stream, flush=True)
 
 
-session = Session()
+invocation = Invocation()
 
 
 def cell_text(value: object) -> str:

@@ -9,7 +9,7 @@ import typer
 from typer.core import TyperGroup
 
 from orbit_sdk.cli.commands import dead_letters, plans, queues, sequences, setup, submitting, tasks, worker, workers
-from orbit_sdk.cli.invocation import ExitCode, print_json, session
+from orbit_sdk.cli.invocation import ExitCode, invocation, print_json
 from orbit_sdk.cli.options import checked_duration
 from orbit_sdk.cli.project import Project
 from orbit_sdk.contract.version import VERSION
@@ -54,7 +54,7 @@ def root(
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")
     ] = False,
 ) -> None:
-    session.start(json=json, timeout=timeout, project=context.obj)
+    invocation.start(json=json, timeout=timeout, project=context.obj)
 
 
 def _create_app(connection: str, *, add_completion: bool) -> typer.Typer:
@@ -112,7 +112,7 @@ def run(arguments: Sequence[str], project: Project | None = None) -> int:
 def _check_encoding(arguments: Sequence[str]) -> None:
     """Refuse arguments with bytes that Python could not decode. Only a file name may contain them."""
     # This check runs before the options are parsed, but its error must already respect --json.
-    session.json = _with_json_first(arguments)[:1] == ["--json"]
+    invocation.json = _with_json_first(arguments)[:1] == ["--json"]
     for position, argument in enumerate(arguments, 1):
         is_undecodable = any("\ud800" <= character <= "\udfff" for character in argument)
         if is_undecodable and not os.path.exists(argument.removeprefix("--file=")):
@@ -128,7 +128,7 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
 
 
 def _print_error(error: OrbitError) -> None:
-    if not session.json:
+    if not invocation.json:
         details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
         lines = [f"orbit: {error}", *(f"  {detail.get('field')}: {detail.get('reason')}" for detail in details)]
         print("\n".join(map(escape_line, lines)), file=sys.stderr)

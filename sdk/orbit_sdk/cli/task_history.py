@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 
-from orbit_sdk.cli.invocation import session
+from orbit_sdk.cli.invocation import invocation
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import EventType, TaskState
@@ -18,20 +18,20 @@ _CANCELLATIONS = (EventType.CANCEL_REQUESTED, EventType.CANCELED)
 def open_step(task: Task) -> str | None:
     if task.contents_hidden:
         return None
-    steps = _read("an open step", lambda: session.client.task_steps(task.task_id))
+    steps = _read("an open step", lambda: invocation.client.task_steps(task.task_id))
     return next((step.name for step in steps if step.state == "OPEN"), None)
 
 
 def continue_command(task: Task, step: str) -> str:
     decision = f"--decision CONTINUE --step {shlex.quote(step)}"
-    command = f"{session.program} task reconcile {task.task_id} --revision {task.revision}"
+    command = f"{invocation.program} task reconcile {task.task_id} --revision {task.revision}"
     return f"{command} {decision} --result JSON --reason TEXT"
 
 
 def lost_worker(task: Task) -> str | None:
     if not _may_have_lost_attempt(task):
         return None
-    attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
+    attempts = _read("a lost worker", lambda: invocation.client.task_attempts(task.task_id, page_size=200))
     if not attempts:
         return None
     last = attempts[-1]
@@ -67,7 +67,7 @@ def _describe_loss(task: Task, attempt: Attempt) -> str:
     loss = f"{why}: the lease of attempt {number} expired before {worker} reported an outcome"
     if attempt.late_report is None:
         return loss
-    command = f"{session.program} --json task attempts {task.task_id}"
+    command = f"{invocation.program} --json task attempts {task.task_id}"
     return f"{loss}. It later reported {attempt.late_report.outcome}: see {command}"
 
 
@@ -80,7 +80,7 @@ def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
     if not durations:
         return {}
 
-    tasks = _read("a timeout", lambda: [session.client.get_task(task_id)])
+    tasks = _read("a timeout", lambda: [invocation.client.get_task(task_id)])
     timeout_ms = tasks[0].attempt_timeout_ms if tasks else None
     if timeout_ms is None:
         return {}
@@ -93,7 +93,7 @@ def cancel_reason(task: Task) -> str | None:
     is_canceled = task.state is TaskState.CANCELED or task.cancel_requested
     if not is_canceled or task.contents_hidden:
         return None
-    events = _read("a cancel reason", lambda: session.client.task_events(task.task_id, page_size=200))
+    events = _read("a cancel reason", lambda: invocation.client.task_events(task.task_id, page_size=200))
     cancellations = (event.data or {} for event in events if event.type in _CANCELLATIONS)
     return next((data["reason"] for data in cancellations if "reason" in data), None)
 
@@ -102,5 +102,5 @@ def _read[T](purpose: str, request: Callable[[], Iterable[T]]) -> list[T]:
     try:
         return list(request())
     except OrbitError as error:
-        session.warn(f"could not check for {purpose}: {error}")
+        invocation.warn(f"could not check for {purpose}: {error}")
         return []

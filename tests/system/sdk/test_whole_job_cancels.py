@@ -140,7 +140,7 @@ def test_a_waiting_parent_is_canceled_with_its_children(how: str) -> None:
 )
 def test_the_command_cancels_descendants(orbit, start, monkeypatch, flags: list[str], state: str) -> None:
     result, child = start()
-    monkeypatch.setattr("orbit_sdk.cli.invocation.Session.client", orbit)
+    monkeypatch.setattr("orbit_sdk.cli.invocation.Invocation.client", orbit)
 
     assert run(["task", "cancel", result.id, *flags]) == (0 if state == "CANCELED" else 1)
 

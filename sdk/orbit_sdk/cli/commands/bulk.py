@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from typer import BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.invocation import ExitCode, session
+from orbit_sdk.cli.invocation import ExitCode, invocation
 from orbit_sdk.cli.options import Children, FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
 from orbit_sdk.models.cancellations import CancelResult
@@ -63,32 +63,32 @@ def cancel_all(
     if not (yes or dry_run or _can_ask()):
         raise BadParameter("pass --yes to cancel without confirmation, or --dry-run to count the tasks")
     if dry_run or not yes:
-        with session.spinner("counting"):
-            preview = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
+        with invocation.spinner("counting"):
+            preview = invocation.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
         for effect in _other_effects(state, children=children is not False, has_parent=parent is not None):
-            session.warn(effect)
+            invocation.warn(effect)
         if dry_run:
-            session.show(f"{_tasks(preview.matched)} would be canceled", data=_as_json(preview))
+            invocation.show(f"{_tasks(preview.matched)} would be canceled", data=_as_json(preview))
             return
         if not confirm(f"Cancel {_tasks(preview.matched)}?", err=True):
-            session.warn("nothing was canceled")
+            invocation.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
         # The user confirmed only the tasks that were counted, so leave out those accepted since.
         filters["created_to"] = preview.created_to
     try:
-        with session.spinner("canceling"):
-            result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
+        with invocation.spinner("canceling"):
+            result = invocation.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
     except (OrbitError, KeyboardInterrupt) as error:
         if not isinstance(error, _REJECTED_AT_ONCE):
-            session.warn("some tasks may already be canceled; run the command again to cancel the rest")
+            invocation.warn("some tasks may already be canceled; run the command again to cancel the rest")
         raise
-    session.show(_summary(result), data=_as_json(result))
+    invocation.show(_summary(result), data=_as_json(result))
     report_refused(result.refused)
 
 
 def report_refused(task_ids: Sequence[str]) -> None:
     for task_id in task_ids:
-        session.warn(f"the descendant {task_id} was not canceled: the credential cannot access its queue")
+        invocation.warn(f"the descendant {task_id} was not canceled: the credential cannot access its queue")
     if task_ids:
         raise Exit(ExitCode.REFUSED)
 
@@ -155,7 +155,7 @@ def run_all_now(
     if not (yes or dry_run or sys.stdin.isatty()):
         raise BadParameter("pass --yes to run the tasks without confirmation, or --dry-run to count them")
     run = partial(
-        session.client.run_tasks_now,
+        invocation.client.run_tasks_now,
         queue=queue,
         handler=handler,
         fairness_key=fairness_key,
@@ -164,26 +164,28 @@ def run_all_now(
         delayed=delayed,
         reason=reason,
     )
-    with session.spinner("counting"):
+    with invocation.spinner("counting"):
         counted = run(dry_run=True)
     tasks = "1 task" if counted.matched == 1 else f"{counted.matched} tasks"
     if not (counted.matched or delayed):
-        session.warn("no task waits for a retry; --delayed includes tasks that wait for their first attempt")
+        invocation.warn("no task waits for a retry; --delayed includes tasks that wait for their first attempt")
     if dry_run:
         _show(f"{tasks} would be made due", counted)
         return
     if counted.matched and not (yes or confirm(f"Run {tasks} now?", err=True)):
-        session.warn("nothing was changed")
+        invocation.warn("nothing was changed")
         raise Exit(ExitCode.REFUSED)
     try:
-        with session.spinner("making tasks due"):
+        with invocation.spinner("making tasks due"):
             # `as_of` is the server's time of the count. Passing it leaves out the tasks that have changed since then.
             result = run(as_of=counted.as_of)
     except OrbitError, KeyboardInterrupt:
-        session.warn("some tasks may already be due; run the command again for the rest")
+        invocation.warn("some tasks may already be due; run the command again for the rest")
         raise
     _show(f"{tasks} matched: {result.made_due} made due", result)
 
 
 def _show(text: str, result: RunNowResult) -> None:
-    session.show(text, data={"matched": result.matched, "made_due": result.made_due, "as_of": result.as_of.isoformat()})
+    invocation.show(
+        text, data={"matched": result.matched, "made_due": result.made_due, "as_of": result.as_of.isoformat()}
+    )

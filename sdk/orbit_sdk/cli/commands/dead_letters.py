@@ -9,7 +9,7 @@ lazy from rich.progress import Progress
 
 from orbit_sdk.cli.commands.submitting import BATCH_HEADERS, batch_exit_code, batch_row
 from orbit_sdk.cli.commands.tasks import LIST_HEADERS, summary_row
-from orbit_sdk.cli.invocation import session
+from orbit_sdk.cli.invocation import invocation
 from orbit_sdk.cli.options import Cursor, Limit, NewPriority, Queue, TagFilter, one_tag
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.states import BatchStatus, TaskState
@@ -24,11 +24,11 @@ def list_(
     queue: Queue = None, handler: str | None = None, tag: TagFilter = None, limit: Limit = 50, cursor: Cursor = None
 ) -> None:
     """List one page of dead letters, newest first."""
-    tasks = session.one_page.list_tasks(
+    tasks = invocation.one_page.list_tasks(
         queue=queue, handler=handler, tag=one_tag(tag), dead=True, page_size=limit, cursor=cursor
     )
     rows = [(*summary_row(task), task.error and task.error.code) for task in tasks]
-    session.show_page((*LIST_HEADERS, "error"), rows)
+    invocation.show_page((*LIST_HEADERS, "error"), rows)
 
 
 @app.command()
@@ -58,12 +58,12 @@ def replay(
     if limit is None:
         items, data = _replay_all(queue, options)
     else:
-        items = session.client.replay_tasks(_new_key() if key is None else key, queue, limit=limit, **options).items
-        data = session.last_data
+        items = invocation.client.replay_tasks(_new_key() if key is None else key, queue, limit=limit, **options).items
+        data = invocation.last_data
     rows = [(item.source_task_id, *batch_row(item)) for item in items]
-    session.show_table(("dead letter", *BATCH_HEADERS), rows, data=data)
-    if not session.json:
-        session.line(f"{sum(item.status is BatchStatus.ACCEPTED for item in items)} of {len(items)} replayed")
+    invocation.show_table(("dead letter", *BATCH_HEADERS), rows, data=data)
+    if not invocation.json:
+        invocation.line(f"{sum(item.status is BatchStatus.ACCEPTED for item in items)} of {len(items)} replayed")
     raise Exit(batch_exit_code(items))
 
 
@@ -75,17 +75,17 @@ def _replay_all(queue: str, options: dict[str, Any]) -> tuple[Sequence[BatchItem
     """Stop if a batch makes no progress, as with a full queue."""
     items: list[BatchItemResult] = []
     json_items: list[Any] = []
-    hidden = session.json or not session.console.is_terminal
-    with Progress(console=session.console, transient=True, disable=hidden) as progress:
+    hidden = invocation.json or not invocation.console.is_terminal
+    with Progress(console=invocation.console, transient=True, disable=hidden) as progress:
         bar = progress.add_task("replaying", total=None)
         while True:
-            result = session.client.replay_tasks(_new_key(), queue, limit=REPLAY_BATCH_SIZE, **options)
+            result = invocation.client.replay_tasks(_new_key(), queue, limit=REPLAY_BATCH_SIZE, **options)
             # A refused task is selected again in the next batch; only its last result counts.
             batch_task_ids = {item.source_task_id for item in result.items}
             items = [item for item in items if item.source_task_id not in batch_task_ids]
             items += result.items
             json_items = [item for item in json_items if item["source_task_id"] not in batch_task_ids]
-            json_items += session.last_data["items"]
+            json_items += invocation.last_data["items"]
             accepted = len(result.with_status(BatchStatus.ACCEPTED))
             progress.update(bar, advance=accepted, description=f"replaying: {len(items)} seen")
             if len(result.items) < REPLAY_BATCH_SIZE or accepted == 0:

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from typer import Argument, BadParameter, Option, Typer
 
 from orbit_sdk.cli.documents import read_plan_file
-from orbit_sdk.cli.invocation import cell_text, session
+from orbit_sdk.cli.invocation import cell_text, invocation
 from orbit_sdk.cli.options import Cursor, Key, Limit, normalized_id
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.models.plans import Plan
@@ -22,10 +22,10 @@ app = Typer(help="Manage plans (schedules that submit tasks).", no_args_is_help=
 def _plan_id(id_or_name: str) -> str:
     if is_id(normalized_id(id_or_name)):
         return normalized_id(id_or_name)
-    for plan in session.client.list_plans(page_size=200):
+    for plan in invocation.client.list_plans(page_size=200):
         if plan.name == id_or_name.strip():
             return plan.plan_id
-    raise BadParameter(f"there is no plan named {id_or_name!r}; `{session.program} plan list` shows the plans")
+    raise BadParameter(f"there is no plan named {id_or_name!r}; `{invocation.program} plan list` shows the plans")
 
 
 PlanId = Annotated[str, Argument(metavar="ID", callback=_plan_id, help="The plan's ID or name.")]
@@ -53,36 +53,36 @@ def _show(plan: Plan) -> None:
         lines["deleted"] = plan.deleted_at
     elif plan.source is not None:
         lines["source"] = plan.source + (" (removed from its code)" if plan.removed else "")
-    session.show("\n".join(f"{name + ':':<12}{cell_text(value)}" for name, value in lines.items()))
+    invocation.show("\n".join(f"{name + ':':<12}{cell_text(value)}" for name, value in lines.items()))
 
 
 def _warn_about_steps(definition: dict[str, Any]) -> None:
     for warning in step_warnings(definition["schedule"].get("cron") or ""):
-        session.warn(warning)
+        invocation.warn(warning)
 
 
 @app.command("list")
 def list_(limit: Limit = 50, cursor: str | None = None) -> None:
     """List one page of plans."""
     rows = []
-    for plan in session.one_page.list_plans(page_size=limit, cursor=cursor):
+    for plan in invocation.one_page.list_plans(page_size=limit, cursor=cursor):
         next_time = plan.next_fire_times[0] if plan.next_fire_times else None
         upcoming = "removed from its code" if plan.removed else next_time
         rows.append((plan.plan_id, plan.name, plan.active_version, "yes" if plan.paused else "no", upcoming))
-    session.show_page(("plan", "name", "version", "paused", "next"), rows)
+    invocation.show_page(("plan", "name", "version", "paused", "next"), rows)
 
 
 @app.command()
 def show(plan_id: PlanId) -> None:
     """Show a plan and its next five firings."""
-    _show(session.client.get_plan(plan_id))
+    _show(invocation.client.get_plan(plan_id))
 
 
 @app.command()
 def create(name: str, file: DefinitionFile) -> None:
     """Create a plan. Its first version is active immediately."""
     definition = read_plan_file(file)
-    _show(session.client.create_plan(name, definition))
+    _show(invocation.client.create_plan(name, definition))
     _warn_about_steps(definition)
 
 
@@ -90,16 +90,16 @@ def create(name: str, file: DefinitionFile) -> None:
 def add_version(plan_id: PlanId, file: DefinitionFile) -> None:
     """Create a new version. It does not fire until you activate it."""
     definition = read_plan_file(file)
-    version = session.client.create_plan_version(plan_id, definition)
-    session.show(f"version {version.version}")
+    version = invocation.client.create_plan_version(plan_id, definition)
+    invocation.show(f"version {version.version}")
     _warn_about_steps(definition)
 
 
 @app.command()
 def versions(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
     """List the versions of a plan."""
-    page = session.one_page.list_plan_versions(plan_id, page_size=limit, cursor=cursor)
-    session.show_page(("version", "created"), [(version.version, version.created_at) for version in page])
+    page = invocation.one_page.list_plan_versions(plan_id, page_size=limit, cursor=cursor)
+    invocation.show_page(("version", "created"), [(version.version, version.created_at) for version in page])
 
 
 @app.command()
@@ -109,34 +109,34 @@ def activate(
     revision: Annotated[str | None, Option(help="Expected revision (default: the current one).")] = None,
 ) -> None:
     """Activate a version."""
-    expected_revision = revision or session.client.get_plan(plan_id).revision
-    _show(session.client.activate_plan(plan_id, version, expected_revision))
+    expected_revision = revision or invocation.client.get_plan(plan_id).revision
+    _show(invocation.client.activate_plan(plan_id, version, expected_revision))
 
 
 @app.command()
 def pause(plan_id: PlanId, note: Note = None) -> None:
     """Pause a plan. Firings due while it is paused do not run later."""
-    _show(session.client.pause_plan(plan_id, note=note))
+    _show(invocation.client.pause_plan(plan_id, note=note))
 
 
 @app.command()
 def resume(plan_id: PlanId, note: Note = None) -> None:
     """Resume a paused plan."""
-    _show(session.client.resume_plan(plan_id, note=note))
+    _show(invocation.client.resume_plan(plan_id, note=note))
 
 
 @app.command()
 def delete(plan_id: PlanId) -> None:
     """Delete a plan. Its tasks and firings stay, and its name becomes free."""
-    deleted = session.client.delete_plan(plan_id)
-    session.show(f"{deleted.name} ({deleted.plan_id}) is deleted")
+    deleted = invocation.client.delete_plan(plan_id)
+    invocation.show(f"{deleted.name} ({deleted.plan_id}) is deleted")
 
 
 @app.command()
 def trigger(plan_id: PlanId, key: Key) -> None:
     """Fire a plan once, now."""
-    accepted = session.client.trigger_plan(key, plan_id)
-    session.show(f"accepted {accepted.task_id}")
+    accepted = invocation.client.trigger_plan(key, plan_id)
+    invocation.show(f"accepted {accepted.task_id}")
 
 
 @app.command()
@@ -144,9 +144,9 @@ def firings(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
     """List a plan's firings, including refused and missed ones."""
     rows = [
         (firing.fire_time, firing.version, firing.status, firing.task_id, (firing.error or {}).get("code"))
-        for firing in session.one_page.list_plan_firings(plan_id, page_size=limit, cursor=cursor)
+        for firing in invocation.one_page.list_plan_firings(plan_id, page_size=limit, cursor=cursor)
     ]
-    session.show_page(("time", "version", "status", "task", "error"), rows)
+    invocation.show_page(("time", "version", "status", "task", "error"), rows)
 
 
 class _Field(NamedTuple):

@@ -9,7 +9,7 @@ from rich.text import Text
 from typer import Argument, BadParameter, Option, Typer
 lazy from rich.live import Live
 
-from orbit_sdk.cli.invocation import cell_text, render_table, session
+from orbit_sdk.cli.invocation import cell_text, invocation, render_table
 from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration, parse_count, parse_rate
 from orbit_sdk.client.blocking import UNSET
 from orbit_sdk.contract.limits import KEY_WEIGHT_MAX, KEY_WEIGHT_MIN
@@ -42,22 +42,22 @@ def status(
     ] = 2.0,
 ) -> None:
     """Show how many tasks are in each queue."""
-    if watch and (session.json or not session.console.is_terminal):
+    if watch and (invocation.json or not invocation.console.is_terminal):
         raise BadParameter("--watch needs a terminal")
     found = _read_status(queue, by_priority)
     if watch:
         # Use the alternate screen, like `top`, so that the terminal is restored. The last status is then printed.
-        with suppress(KeyboardInterrupt), Live(console=session.console, screen=True, auto_refresh=False) as live:
+        with suppress(KeyboardInterrupt), Live(console=invocation.console, screen=True, auto_refresh=False) as live:
             while True:
-                table = render_table(STATUS_HEADERS, starmap(_row, found), width=session.console.width)
+                table = render_table(STATUS_HEADERS, starmap(_row, found), width=invocation.console.width)
                 live.update(Text(_backlogs(found)) if by_priority else table, refresh=True)
                 time.sleep(every)
                 found = _read_status(queue, by_priority)
     data = {"items": [{"queue": listed.raw, "stats": stats.raw} for listed, stats in found]}
     if by_priority:
-        session.show(_backlogs(found), data=data)
+        invocation.show(_backlogs(found), data=data)
     else:
-        session.show_table(STATUS_HEADERS, starmap(_row, found), data=data)
+        invocation.show_table(STATUS_HEADERS, starmap(_row, found), data=data)
     if not queue:
         _warn_of_halts()
 
@@ -65,16 +65,16 @@ def status(
 def _warn_of_halts() -> None:
     """Warn if a sequence is halted. It has work left even if no task is unfinished, so the counts would mislead."""
     try:
-        halt = next(iter(session.client.list_halted_sequences(page_size=1)), None)
+        halt = next(iter(invocation.client.list_halted_sequences(page_size=1)), None)
     except PermissionDenied:  # The credential cannot read tasks.
         return
     if halt is not None:
-        command = f"{session.program} sequence halted"
-        session.warn(f"the sequence {halt.sequence_key} is halted; `{command}` lists all that are")
+        command = f"{invocation.program} sequence halted"
+        invocation.warn(f"the sequence {halt.sequence_key} is halted; `{command}` lists all that are")
 
 
 def _read_status(names: list[str] | None, by_priority: bool) -> Status:
-    client = session.client
+    client = invocation.client
     queues = [client.get_queue(name) for name in names] if names else client.list_queues(page_size=200)
     return [(queue, _read_stats(queue, by_priority)) for queue in sorted(queues, key=lambda queue: queue.name)]
 
@@ -84,10 +84,10 @@ def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
 
     `--by-priority` shows none, so it names an unfinished state, which makes the server count no finished tasks.
     """
-    if session.json:
-        return session.client.queue_stats(queue.queue_id)
+    if invocation.json:
+        return invocation.client.queue_stats(queue.queue_id)
     counted_state = TaskState.READY if by_priority else TaskState.FAILED
-    return session.client.queue_stats(queue.queue_id, states=[counted_state])
+    return invocation.client.queue_stats(queue.queue_id, states=[counted_state])
 
 
 def _backlogs(found: Status) -> str:
@@ -128,9 +128,9 @@ def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
             queue.default_priority,
             rate_text(queue.start_rate),
         )
-        for queue in session.one_page.list_queues(page_size=limit, cursor=cursor)
+        for queue in invocation.one_page.list_queues(page_size=limit, cursor=cursor)
     ]
-    session.show_page(_LIST_HEADERS, rows)
+    invocation.show_page(_LIST_HEADERS, rows)
 
 
 @app.command()
@@ -145,7 +145,7 @@ def create(
     key_start_rate: KeyRate = None,
 ) -> None:
     """Create a queue."""
-    queue = session.client.create_queue(
+    queue = invocation.client.create_queue(
         name,
         max_unfinished=max_unfinished,
         max_running=max_running,
@@ -153,7 +153,7 @@ def create(
         default_priority=default_priority,
         **_given_limits(start_rate=start_rate, key_max_running=key_max_running, key_start_rate=key_start_rate),
     )
-    session.show(f"{queue.queue_id} {queue.name}")
+    invocation.show(f"{queue.queue_id} {queue.name}")
 
 
 @app.command()
@@ -173,12 +173,12 @@ def limits(
         key_max_running=key_max_running,
         key_start_rate=key_start_rate,
     )
-    found = session.client.get_queue(queue)
+    found = invocation.client.get_queue(queue)
     if changes:
-        found = session.client.update_queue(found.queue_id, found.revision, **changes)
+        found = invocation.client.update_queue(found.queue_id, found.revision, **changes)
     of_queue = (found.max_unfinished, found.max_running, rate_text(found.start_rate))
     of_each_key = (found.key_max_running, rate_text(found.key_start_rate))
-    session.show_table(_LIMIT_HEADERS, [(found.name, *of_queue, *of_each_key)])
+    invocation.show_table(_LIMIT_HEADERS, [(found.name, *of_queue, *of_each_key)])
 
 
 def _given_limits(**options: str | None) -> dict[str, Any]:
@@ -196,15 +196,15 @@ def pause(
     queue: QueueName, reason: Annotated[str | None, Option(help="Reason to show with the paused queue.")] = None
 ) -> None:
     """Stop starting tasks. The queue still accepts new ones."""
-    paused = session.client.pause_queue(queue, reason=reason)
-    session.show(f"{paused.name} is paused")
+    paused = invocation.client.pause_queue(queue, reason=reason)
+    invocation.show(f"{paused.name} is paused")
 
 
 @app.command()
 def resume(queue: QueueName) -> None:
     """Resume a paused queue."""
-    resumed = session.client.resume_queue(queue)
-    session.show(f"{resumed.name} is running{hold_note(resumed)}")
+    resumed = invocation.client.resume_queue(queue)
+    invocation.show(f"{resumed.name} is running{hold_note(resumed)}")
 
 
 @app.command("lift-hold")
@@ -212,22 +212,22 @@ def lift_hold(
     queue: QueueName, key: Annotated[str | None, Option(help="Lift the hold of this fairness key instead.")] = None
 ) -> None:
     """End the hold that a snoozed task has put on a queue."""
-    lifted = session.client.lift_hold(queue, key=key)
-    session.show(f"{cell_text(key or lifted.name)} is not held")
+    lifted = invocation.client.lift_hold(queue, key=key)
+    invocation.show(f"{cell_text(key or lifted.name)} is not held")
 
 
 @app.command()
 def delete(queue: QueueName) -> None:
     """Delete an empty queue. Its finished tasks stay, and you can create it again."""
-    deleted = session.client.delete_queue(queue)
-    session.show(f"{deleted.name} ({deleted.queue_id}) is deleted")
+    deleted = invocation.client.delete_queue(queue)
+    invocation.show(f"{deleted.name} ({deleted.queue_id}) is deleted")
 
 
 def keys(queue: QueueName, limit: Limit = 50, cursor: Cursor = None) -> None:
     """List one page of the fairness keys that have settings, a hold, or waiting or running tasks."""
-    defaults = session.client.get_queue(queue)
-    page = session.one_page.list_queue_keys(queue, page_size=limit, cursor=cursor)
-    session.show_page(_HEADERS, (_key_row(key, defaults) for key in page))
+    defaults = invocation.client.get_queue(queue)
+    page = invocation.one_page.list_queue_keys(queue, page_size=limit, cursor=cursor)
+    invocation.show_page(_HEADERS, (_key_row(key, defaults) for key in page))
 
 
 app.command()(keys)
@@ -256,8 +256,8 @@ def set_key(
     if not changes:
         raise BadParameter("pass --weight, --max-running or --start-rate")
     checked_name(key, "KEY")
-    defaults = session.client.get_queue(queue)
-    session.show_table(_HEADERS, [_key_row(_change(queue, key, **changes), defaults)])
+    defaults = invocation.client.get_queue(queue)
+    invocation.show_table(_HEADERS, [_key_row(_change(queue, key, **changes), defaults)])
 
 
 app.command("set-key")(set_key)
@@ -266,9 +266,11 @@ app.command("set-key")(set_key)
 def pause_key(queue: QueueName, key: KeyName) -> None:
     """Stop starting the tasks of a fairness key. The queue still accepts new ones."""
     paused_key = _change(queue, key, paused=True)
-    session.show(f"{cell_text(paused_key.key)} is paused")
+    invocation.show(f"{cell_text(paused_key.key)} is paused")
     if not (paused_key.ready or paused_key.running):
-        session.warn(f"{paused_key.key} has no ready or running tasks. If you mistyped it, undo this with resume-key.")
+        invocation.warn(
+            f"{paused_key.key} has no ready or running tasks. If you mistyped it, undo this with resume-key."
+        )
 
 
 app.command("pause-key")(pause_key)
@@ -276,7 +278,7 @@ app.command("pause-key")(pause_key)
 
 def resume_key(queue: QueueName, key: KeyName) -> None:
     """Resume a paused fairness key."""
-    session.show(f"{cell_text(_change(queue, key, paused=False).key)} is resumed")
+    invocation.show(f"{cell_text(_change(queue, key, paused=False).key)} is resumed")
 
 
 app.command("resume-key")(resume_key)
@@ -288,7 +290,7 @@ def hold_note(held: Queue | QueueKey) -> str:
 
 def _change(queue: str, key: str, **changes: Any) -> QueueKey:
     checked_name(key, "KEY")
-    return session.client.set_queue_key(queue, key, **changes)
+    return invocation.client.set_queue_key(queue, key, **changes)
 
 
 def _key_row(key: QueueKey, queue: Queue) -> tuple[object, ...]:

@@ -12,7 +12,7 @@ from email.utils import parsedate_to_datetime
 import httpx2
 from typer import Exit
 
-from orbit_sdk.cli.invocation import ExitCode, session
+from orbit_sdk.cli.invocation import ExitCode, invocation
 from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.transport import proxy_for
 from orbit_sdk.contract.version import VERSION
@@ -26,7 +26,7 @@ _PROJECT_FIX = "check that the server in TASKS is running, and that it was start
 
 def env() -> None:
     """Print shell exports for connecting to Orbit. The token itself is never printed."""
-    credentials = session.credentials
+    credentials = invocation.credentials
     if isinstance(credentials, DiscoveredCredentials):
         raise ConfigError(
             "the credential of NODE cannot be exported; create one with `manage.py orbit_server orbit_credential issue`"
@@ -37,7 +37,7 @@ def env() -> None:
     lines = [f"export {name}={_shell_word(value)}" for name, value in exports.items()]
     if credentials.path is None:
         lines.append(f"# {TOKEN_VARIABLE} is set, but not shown")
-    session.show("\n".join(lines), data=exports)
+    invocation.show("\n".join(lines), data=exports)
 
 
 def _shell_word(value: str) -> str:
@@ -66,17 +66,17 @@ def doctor() -> None:
     Each check prints OK, or FIX with instructions. Exits with 1 if anything needs fixing.
     """
     findings = list(_examine())
-    session.show("\n".join(map(str, findings)), data={"items": [vars(finding) for finding in findings]})
+    invocation.show("\n".join(map(str, findings)), data={"items": [vars(finding) for finding in findings]})
     raise Exit(ExitCode.REFUSED if any(finding.fix for finding in findings) else ExitCode.OK)
 
 
 def _examine() -> Iterator[Finding]:
     yield Finding("python", f"{platform.python_version()}, orbit-sdk {VERSION}")
     try:
-        credentials = session.credentials
+        credentials = invocation.credentials
     except ConfigError as error:
         fix = f"run `orbit_bootstrap … --output FILE`, then export {FILE_VARIABLE}=FILE and {URL_VARIABLE}"
-        yield Finding("credentials", str(error), _PROJECT_FIX if session.project else fix)
+        yield Finding("credentials", str(error), _PROJECT_FIX if invocation.project else fix)
         return
     yield _credentials(credentials)
     node_findings = list(_node(credentials))
@@ -107,7 +107,7 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
         return
     except httpx2.HTTPError as error:
-        fix = _PROJECT_FIX if session.project else f"start the node, or set {URL_VARIABLE} to its address"
+        fix = _PROJECT_FIX if invocation.project else f"start the node, or set {URL_VARIABLE} to its address"
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
         yield Finding("node", f"{credentials.url}: {error}", fix)
@@ -169,14 +169,14 @@ def _get(credentials: Credentials, path: str) -> httpx2.Response:
 
 def _permissions() -> Finding:
     try:
-        queues = sum(1 for _ in session.client.list_queues(page_size=200))
+        queues = sum(1 for _ in invocation.client.list_queues(page_size=200))
     except PermissionDenied:
         return Finding("credential", "valid, without queues:read")
     except Unauthenticated as error:
-        if isinstance(session.credentials, DiscoveredCredentials):
+        if isinstance(invocation.credentials, DiscoveredCredentials):
             return Finding("credential", str(error), _PROJECT_FIX)
         return Finding("credential", str(error), "issue a new one: orbit_credential issue … --output FILE")
     except OrbitError as error:
         return Finding("credential", str(error), "try again; if the error persists, check the node's log")
-    actions = ", ".join(session.credentials.actions)
+    actions = ", ".join(invocation.credentials.actions)
     return Finding("credential", f"valid, sees {queues} queues" + (f"; may {actions}" if actions else ""))

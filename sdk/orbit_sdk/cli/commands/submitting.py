@@ -10,7 +10,7 @@ from typer import Argument, BadParameter, Exit, Option
 
 from orbit_sdk.cli.commands.tasks import wait_and_exit
 from orbit_sdk.cli.documents import parse_json, read_batch_file, read_task_file
-from orbit_sdk.cli.invocation import ExitCode, session
+from orbit_sdk.cli.invocation import ExitCode, invocation
 from orbit_sdk.cli.loading import load_task
 from orbit_sdk.cli.options import checked_wait
 from orbit_sdk.contract.limits import DEBOUNCE_WAIT_MS_MAX, HORIZON_MS_MAX
@@ -118,12 +118,12 @@ def _key_options(
 
 
 def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
-    accepted = session.client.submit_task(key, task)
+    accepted = invocation.client.submit_task(key, task)
     # With both --wait and --json, the finished task must be the only JSON document in the output.
-    if wait is None or not session.json:
+    if wait is None or not invocation.json:
         repeated_key = "the key" if task.unique_key is None else "the key or the unique key"
         note = f" (deduplicated: {repeated_key} was already used for this task)" if accepted.deduplicated else ""
-        session.show(f"accepted {accepted.task_id}{note}")
+        invocation.show(f"accepted {accepted.task_id}{note}")
     if wait is not None:
         wait_and_exit(accepted.task_id, wait)
 
@@ -137,8 +137,10 @@ def batch(file: TaskFile) -> None:
     or were not attempted. After exit code 3, submit the same file again.
     """
     items = read_batch_file(file)
-    results = session.client.submit_tasks(items).items
-    session.show_table(("key", *BATCH_HEADERS), [(items[result.index].key, *batch_row(result)) for result in results])
+    results = invocation.client.submit_tasks(items).items
+    invocation.show_table(
+        ("key", *BATCH_HEADERS), [(items[result.index].key, *batch_row(result)) for result in results]
+    )
     raise Exit(batch_exit_code(results))
 
 

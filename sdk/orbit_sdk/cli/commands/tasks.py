@@ -10,7 +10,7 @@ from orbit_sdk.cli import task_history
 from orbit_sdk.cli.commands.bulk import cancel_all, report_refused, run_all_now
 from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
-from orbit_sdk.cli.invocation import ExitCode, cell_text, session
+from orbit_sdk.cli.invocation import ExitCode, cell_text, invocation
 from orbit_sdk.cli.options import (
     Children,
     Cursor,
@@ -43,9 +43,9 @@ LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "cr
 
 
 def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
-    with session.spinner(f"waiting for {task_id}"):
-        task = session.client.wait_task(task_id, timeout=timeout)
-    session.show(_task_text(task))
+    with invocation.spinner(f"waiting for {task_id}"):
+        task = invocation.client.wait_task(task_id, timeout=timeout)
+    invocation.show(_task_text(task))
     if task.state is TaskState.SUCCEEDED:
         raise Exit(ExitCode.OK)
     raise Exit(ExitCode.REFUSED if task.ended else ExitCode.UNKNOWN)
@@ -57,7 +57,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
     `task` must come from the client's last response, because some values are read from that response's JSON.
     `with_history` makes further requests, to explain why the task is UNKNOWN or canceled.
     """
-    task_json = session.last_data["task"]  # the same task as JSON, in which numbers keep their full precision
+    task_json = invocation.last_data["task"]  # the same task as JSON, in which numbers keep their full precision
     error = task_json.get("error") or {}
     cause = error.get("cause") or {}
     explain_unknown = with_history and task.state is TaskState.UNKNOWN
@@ -65,7 +65,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
     loss = task_history.lost_worker(task) if explain_unknown else None
     lines = {
         "task": task.task_id,
-        "queue": session.queue_name(task.queue_id),
+        "queue": invocation.queue_name(task.queue_id),
         "handler": f"{task.handler}@{task.handler_version}",
         "priority": task.priority,
         "state": task.state,
@@ -138,7 +138,7 @@ def _wait_reason(waiting: Waiting) -> str:
 def summary_row(task: TaskSummary) -> tuple[object, ...]:
     return (
         task.task_id,
-        session.queue_name(task.queue_id),
+        invocation.queue_name(task.queue_id),
         f"{task.handler}@{task.handler_version}",
         task.priority,
         task.state,
@@ -150,8 +150,8 @@ def summary_row(task: TaskSummary) -> tuple[object, ...]:
 @app.command()
 def show(task_id: TaskId) -> None:
     """Show a task's details, including why it is waiting."""
-    task = session.client.get_task(task_id)
-    session.show(_task_text(task, with_history=not session.json))
+    task = invocation.client.get_task(task_id)
+    invocation.show(_task_text(task, with_history=not invocation.json))
 
 
 @app.command("list")
@@ -168,7 +168,7 @@ def list_(
     cursor: Cursor = None,
 ) -> None:
     """List one page of tasks, newest first."""
-    tasks = session.one_page.list_tasks(
+    tasks = invocation.one_page.list_tasks(
         queue=queue,
         states=state or (),
         handler=handler,
@@ -178,7 +178,7 @@ def list_(
         page_size=limit,
         cursor=cursor,
     )
-    session.show_page(LIST_HEADERS, map(summary_row, tasks))
+    invocation.show_page(LIST_HEADERS, map(summary_row, tasks))
 
 
 @app.command()
@@ -198,17 +198,17 @@ def cancel(
 ) -> None:
     """Cancel a task and its descendants; a running one is asked to stop."""
     if revision is not None:
-        task = session.client.cancel_task(task_id, revision, reason=reason, children=children is not False)
+        task = invocation.client.cancel_task(task_id, revision, reason=reason, children=children is not False)
     elif children is False:
-        task = session.client.cancel_task(
-            task_id, session.client.get_task(task_id).revision, reason=reason, children=False
+        task = invocation.client.cancel_task(
+            task_id, invocation.client.get_task(task_id).revision, reason=reason, children=False
         )
     else:
-        task = session.client.cancel_task_tree(task_id, reason=reason, require_unfinished=children is None)
+        task = invocation.client.cancel_task_tree(task_id, reason=reason, require_unfinished=children is None)
     if task.replayed_as is not None:
-        session.show(f"{task.task_id} was replayed, so the cancel went to its latest replay")
+        invocation.show(f"{task.task_id} was replayed, so the cancel went to its latest replay")
     else:
-        session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
+        invocation.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
     report_refused(task.refused)
 
 
@@ -218,9 +218,9 @@ app.command("cancel-all")(cancel_all)
 @app.command("run-now")
 def run_now(task_id: TaskId, reason: str | None = None, revision: Revision = None) -> None:
     """Make a delayed or retrying task due now."""
-    expected_revision = revision or session.client.get_task(task_id).revision
-    task = session.client.run_task_now(task_id, expected_revision, reason=reason)
-    session.show(f"{task.task_id} is due now")
+    expected_revision = revision or invocation.client.get_task(task_id).revision
+    task = invocation.client.run_task_now(task_id, expected_revision, reason=reason)
+    invocation.show(f"{task.task_id} is due now")
 
 
 app.command("run-all-now")(run_all_now)
@@ -229,25 +229,25 @@ app.command("run-all-now")(run_all_now)
 @app.command()
 def events(task_id: TaskId) -> None:
     """List a task's events."""
-    task_events = list(session.client.task_events(task_id, page_size=_PAGE_SIZE))
+    task_events = list(invocation.client.task_events(task_id, page_size=_PAGE_SIZE))
     rows = []
     for event in task_events:
         data_text = encode_text(event.data) if event.data else ""
         rows.append((event.created_at, event.type, event.state, event.revision, data_text))
     # By default --json prints the last response, which is incomplete if there were several pages.
     all_pages = {"items": [event.raw for event in task_events]} if len(task_events) > _PAGE_SIZE else None
-    session.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
+    invocation.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
 
 
 @app.command()
 def attempts(task_id: TaskId) -> None:
     """List the attempts of a task, with the error that each one reported."""
-    task_attempts = list(session.client.task_attempts(task_id, page_size=_PAGE_SIZE))
+    task_attempts = list(invocation.client.task_attempts(task_id, page_size=_PAGE_SIZE))
     # By default --json prints the last response, which is incomplete if there were several pages.
     all_pages = {"items": [attempt.raw for attempt in task_attempts]} if len(task_attempts) > _PAGE_SIZE else None
-    timeouts = {} if session.json else task_history.timed_out(task_id, task_attempts)
+    timeouts = {} if invocation.json else task_history.timed_out(task_id, task_attempts)
     rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in task_attempts]
-    session.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
+    invocation.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
 
 
 def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
@@ -270,7 +270,7 @@ def tree(task_id: TaskId) -> None:
     """Show a task and its descendants."""
 
     def subtree(task: TaskSummary) -> dict[str, Any]:
-        children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=_PAGE_SIZE))
+        children = list(invocation.client.list_tasks(parent_task_id=task.task_id, page_size=_PAGE_SIZE))
         return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
     def lines(tree_node: dict[str, Any], depth: int = 0) -> list[str]:
@@ -281,16 +281,16 @@ def tree(task_id: TaskId) -> None:
             result += lines(child, depth + 1)
         return result
 
-    whole = subtree(session.client.get_task(task_id))
-    session.show("\n".join(lines(whole)), data=whole)
+    whole = subtree(invocation.client.get_task(task_id))
+    invocation.show("\n".join(lines(whole)), data=whole)
 
 
 @app.command()
 def steps(task_id: TaskId) -> None:
     """List a task's recorded steps, in order."""
-    task_steps = session.client.task_steps(task_id)
+    task_steps = invocation.client.task_steps(task_id)
     rows = [(step.name, step.state, step.done_at or step.begun_at, encode_text(step.result)) for step in task_steps]
-    session.show_table(("step", "state", "when", "result"), rows)
+    invocation.show_table(("step", "state", "when", "result"), rows)
 
 
 @app.command()
@@ -299,14 +299,14 @@ def logs(
     follow: Annotated[bool, Option("--follow", "-f", help="Follow the log until the task ends.")] = False,
 ) -> None:
     """Show a task's log."""
-    client = session.client
+    client = invocation.client
     shown_count = 0  # lines that were printed, or that the server had already dropped
     polled_after_end = False
     task = client.get_task(task_id)
     while True:
         attempt_logs = client.task_logs(task_id)
-        if session.json:
-            session.show_json()
+        if invocation.json:
+            invocation.show_json()
             return
         # The server drops the oldest lines of a long log, so the new lines are counted from the end.
         lines = [line for log in attempt_logs for line in log.text.split("\n")[:-1]]
@@ -314,7 +314,7 @@ def logs(
         new_count = written_count - shown_count
         if new_count > 0:
             for line in lines[-new_count:]:
-                session.line(line.removesuffix("\r"))
+                invocation.line(line.removesuffix("\r"))
         # The last lines can arrive after the outcome. So the log is read again until a read finds nothing new.
         is_complete = polled_after_end and written_count <= shown_count
         if not follow or is_complete:
@@ -343,14 +343,14 @@ def reconcile(
     If the task has an open step that took effect, use CONTINUE with --step to run the rest of the task.
     """
     value = None if result is None else parse_json(result, "--result")
-    task = session.client.reconcile_task(task_id, revision, decision, reason, result=value, step=step)
-    session.show(f"{task.task_id} {task.state}")
+    task = invocation.client.reconcile_task(task_id, revision, decision, reason, result=value, step=step)
+    invocation.show(f"{task.task_id} {task.state}")
     if decision is Decision.CONTINUE and result is None:
-        session.warn(f"without --result, the step {step!r} returns None to the task.")
+        invocation.warn(f"without --result, the step {step!r} returns None to the task.")
     if decision is Decision.FAILED and (left_open := task_history.open_step(task)):
-        session.warn(f"a replay will run the step {left_open!r} again. If it took effect, do not replay this task.")
+        invocation.warn(f"a replay will run the step {left_open!r} again. If it took effect, do not replay this task.")
     if decision is Decision.SUCCEEDED and (left_open := task_history.open_step(task)):
-        session.warn(
+        invocation.warn(
             f"SUCCEEDED ended the whole task, so its code after the open step {left_open!r} will not run. "
             "This cannot be undone. The decision that resumes a task after its open step is CONTINUE."
         )
@@ -370,12 +370,12 @@ def signal(
     """Send a signal to a task."""
     value = None if payload is None else parse_json(payload, "--payload")
     try:
-        task = session.client.signal_task(signal_key(task_id, name) if key is None else key, task_id, name, value)
+        task = invocation.client.signal_task(signal_key(task_id, name) if key is None else key, task_id, name, value)
     except IdempotencyConflict:
         if key is None:  # The derived key conflicts only if this signal was sent before with another payload.
             raise already_signaled(name) from None
         raise
-    session.show(f"sent signal {name} to {task.task_id}")
+    invocation.show(f"sent signal {name} to {task.task_id}")
 
 
 @app.command()
@@ -386,13 +386,13 @@ def replay(
     no_steps: Annotated[bool, Option("--no-steps", help="Do not keep completed steps: run them again.")] = False,
 ) -> None:
     """Resubmit a failed, expired or canceled task as a new task."""
-    accepted = session.client.replay_task(key, task_id, priority=priority, steps=not no_steps)
-    session.show(f"{task_id} replayed as {accepted.task_id}")
+    accepted = invocation.client.replay_task(key, task_id, priority=priority, steps=not no_steps)
+    invocation.show(f"{task_id} replayed as {accepted.task_id}")
 
 
 @app.command()
 def dismiss(task_id: TaskId, reason: Reason, revision: Revision = None) -> None:
     """Remove a failed task from the dead letters."""
-    expected_revision = revision or session.client.get_task(task_id).revision
-    task = session.client.dismiss_task(task_id, expected_revision, reason)
-    session.show(f"{task.task_id} dismissed")
+    expected_revision = revision or invocation.client.get_task(task_id).revision
+    task = invocation.client.dismiss_task(task_id, expected_revision, reason)
+    invocation.show(f"{task.task_id} dismissed")

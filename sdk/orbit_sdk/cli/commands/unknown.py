@@ -11,7 +11,7 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.invocation import ExitCode, session
+from orbit_sdk.cli.invocation import ExitCode, invocation
 from orbit_sdk.cli.options import Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.client.bulk import DECISIONS
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
@@ -51,7 +51,7 @@ def reconcile_all(
     """Resolve many UNKNOWN tasks with one decision. Tasks that change meanwhile are skipped."""
     if decision not in DECISIONS:
         raise BadParameter(
-            f"CONTINUE needs each step's result; use `{session.program} task reconcile`", param_hint="--decision"
+            f"CONTINUE needs each step's result; use `{invocation.program} task reconcile`", param_hint="--decision"
         )
     filters = incident, handler, queue, one_tag(tag)
     has_filter = any(value is not None for value in filters)
@@ -67,7 +67,7 @@ def reconcile_all(
     needs_confirmation = bool(tasks) and not yes
     if dry_run or needs_confirmation:
         for task in left_out:
-            session.warn(f"{task.task_id} would be skipped: {task.message}")
+            invocation.warn(f"{task.task_id} would be skipped: {task.message}")
     if dry_run:
         _show_groups(tasks)
         return
@@ -81,7 +81,7 @@ def reconcile_all(
 
 def _matching(incident: str | None, handler: str | None, queue: str | None, tag: str | None) -> list[UnknownTask]:
     incident_id = None if incident is None else normalized_id(incident)
-    client = session.client
+    client = invocation.client
     return list(
         client.list_unknown_tasks(
             incident_id=incident_id, handler=handler, queue=queue, tag=tag, page_size=PAGE_LIMIT_MAX
@@ -92,12 +92,12 @@ def _matching(incident: str | None, handler: str | None, queue: str | None, tag:
 def _report_no_match(*, dry_run: bool) -> None:
     counts = Counter(task.handler for task in _matching(incident=None, handler=None, queue=None, tag=None))
     handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
-    others = f"Handlers with UNKNOWN tasks: {handlers}. `{session.program} task unknown` lists their incidents."
-    session.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")
+    others = f"Handlers with UNKNOWN tasks: {handlers}. `{invocation.program} task unknown` lists their incidents."
+    invocation.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")
     # A program that reads the JSON still gets a document of the usual shape.
-    if session.json and dry_run:
+    if invocation.json and dry_run:
         _show_groups(())
-    elif session.json:
+    elif invocation.json:
         _show_result((), ())
 
 
@@ -105,7 +105,9 @@ def _warn_of_open_steps(tasks: Sequence[UnknownTask], decision: Decision) -> Non
     open_steps = sum(task.has_open_step for task in tasks)
     if open_steps:
         effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
-        session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
+        invocation.warn(
+            f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}"
+        )
 
 
 def _select(
@@ -126,26 +128,26 @@ def _select(
 
 
 def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
-    if not session.json:
+    if not invocation.json:
         _show_groups(tasks)
     # The server skips a task with an open step if the decision is SUCCEEDED.
     resolvable_count = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
     count = "1 task" if resolvable_count == 1 else f"{resolvable_count} tasks"
     if decision != Decision.SUCCEEDED:
         retry_caveat = ", or possibly if its cancellation was requested" if decision == Decision.RETRY else ""
-        session.warn(f"a task is skipped if its worker has since reported success{retry_caveat}")
+        invocation.warn(f"a task is skipped if its worker has since reported success{retry_caveat}")
     if not confirm(f"Resolve {count} as {decision}?", err=True):
-        session.warn("nothing was resolved")
+        invocation.warn("nothing was resolved")
         raise Exit(ExitCode.REFUSED)
 
 
 def _reconcile(tasks: Iterable[UnknownTask], decision: Decision, reason: str) -> ReconcileResult:
     try:
-        with session.spinner("resolving"):
-            return session.client.reconcile_tasks({task.task_id: task.revision for task in tasks}, decision, reason)
+        with invocation.spinner("resolving"):
+            return invocation.client.reconcile_tasks({task.task_id: task.revision for task in tasks}, decision, reason)
     except (OrbitError, KeyboardInterrupt) as error:
         if not isinstance(error, _REJECTED_AT_ONCE):
-            session.warn(f"some tasks may already be resolved; `{session.program} task unknown` lists the rest")
+            invocation.warn(f"some tasks may already be resolved; `{invocation.program} task unknown` lists the rest")
         raise
 
 
@@ -153,7 +155,7 @@ def _show_result(resolved: Sequence[str], skipped: Sequence[SkippedTask]) -> Non
     lines = [f"{task.task_id} skipped: {task.message}" for task in skipped]
     lines.append(f"{len(resolved)} resolved, {len(skipped)} skipped")
     items = [{"task_id": task.task_id, "code": task.code, "message": task.message} for task in skipped]
-    session.show("\n".join(lines), data={"resolved": list(resolved), "skipped": items})
+    invocation.show("\n".join(lines), data={"resolved": list(resolved), "skipped": items})
 
 
 def _show_groups(tasks: Sequence[UnknownTask]) -> None:
@@ -172,4 +174,4 @@ def _show_groups(tasks: Sequence[UnknownTask]) -> None:
         )
         for key, group in sorted(groups.items())
     ]
-    session.show_table(_HEADERS, rows, data={"items": [task.raw for task in tasks]})
+    invocation.show_table(_HEADERS, rows, data={"items": [task.raw for task in tasks]})

@@ -15,7 +15,7 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option
 
-from orbit_sdk.cli.invocation import ExitCode, session
+from orbit_sdk.cli.invocation import ExitCode, invocation
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.safe_text import escape_text
@@ -81,10 +81,10 @@ def worker(
     if supervised is not None:
         supervised.watch_supervisor()
 
-    if session.json:
+    if invocation.json:
         use_json_output()
     app_or_worker = load_worker_target(target)
-    set_up_logging(as_json=session.json)
+    set_up_logging(as_json=invocation.json)
     app = app_or_worker if isinstance(app_or_worker, App) else None
     if isinstance(app_or_worker, App):
         task_worker = app_or_worker.worker(
@@ -118,8 +118,8 @@ def worker(
 
 
 def _command_for_copies() -> list[str]:
-    if session.project is not None:
-        return list(session.project.command_line())
+    if invocation.project is not None:
+        return list(invocation.project.command_line())
     return [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
 
 
@@ -131,14 +131,14 @@ def _run_alone(task_worker: Worker, health: Health, burst_run: Burst | None) -> 
     def has_burst_ended() -> bool:
         return burst_run is not None and burst_run.is_done
 
-    return run_unsupervised(task_worker, json=session.json, is_done=has_burst_ended)
+    return run_unsupervised(task_worker, json=invocation.json, is_done=has_burst_ended)
 
 
 def _run_as_supervisor(
     task_worker: Worker, command: list[str], processes: int, health: Health, burst_run: Burst | None
 ) -> None:
     """Only the worker's background jobs run in this process."""
-    log = EventLog(quiet=False, as_json=session.json)
+    log = EventLog(quiet=False, as_json=invocation.json)
     supervisor = Supervisor(command, processes, log, task_worker, health.record_beat)
     if burst_run is not None:
         # The burst must not end while a child runs a task, and Orbit recognizes those tasks by the worker's name.
@@ -151,7 +151,7 @@ def _run_as_supervisor(
 def _run_as_child(supervised: SupervisedProcess, task_worker: Worker, *, burst: bool) -> int:
     if burst:
         take_shared_name(task_worker)
-    return supervised.run(task_worker, json=session.json)
+    return supervised.run(task_worker, json=invocation.json)
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from orbit_sdk.cli.invocation import cell_text, session
+from orbit_sdk.cli.invocation import cell_text, invocation
 from orbit_sdk.cli.options import Cursor, Limit, Queue, normalized_id
 from orbit_sdk.models.queues import ConnectedWorker
 
@@ -22,8 +22,8 @@ def list_workers(
     cursor: Cursor = None,
 ) -> None:
     """List one page of connected workers. With --json, it shows all their handlers."""
-    workers = session.one_page.list_workers(queue=queue, app_version=app_version, page_size=limit, cursor=cursor)
-    session.show_page(_HEADERS, map(_row, workers))
+    workers = invocation.one_page.list_workers(queue=queue, app_version=app_version, page_size=limit, cursor=cursor)
+    invocation.show_page(_HEADERS, map(_row, workers))
 
 
 @app.command()
@@ -32,8 +32,8 @@ def drain(
     reason: Annotated[str | None, Option(help="Reason for the audit log.")] = None,
 ) -> None:
     """Make a worker finish its tasks and reconnect. It gets no new tasks until then."""
-    worker = session.client.drain_worker(session_id, reason=reason)
-    session.show(f"{cell_text(worker.worker_name)} is draining, with {worker.running} running")
+    worker = invocation.client.drain_worker(session_id, reason=reason)
+    invocation.show(f"{cell_text(worker.worker_name)} is draining, with {worker.running} running")
 
 
 def _row(worker: ConnectedWorker) -> tuple[object, ...]:

@@ -8,7 +8,7 @@ import pytest
 
 from orbit_sdk import ConfigError, Context, Fail, RetryPolicy, SubmitTask, Unknown, Worker
 from orbit_sdk.app import App, Config, chain, chord, group
-from orbit_sdk.cli.invocation import Session
+from orbit_sdk.cli.invocation import Invocation
 from orbit_sdk.cli.root import run
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory, run_handler
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -320,7 +320,7 @@ def test_the_command_line_shows_steps_and_the_family(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     orbit, worker, task_id = in_memory()
-    monkeypatch.setattr(Session, "client", orbit)
+    monkeypatch.setattr(Invocation, "client", orbit)
     shop(worker, [])
     orbit.run_pending(worker)
 

@@ -1,7 +1,7 @@
 """The entry point of the command `orbit`, which needs the package's optional dependencies `cli`.
 
-The *session* is one run of the command line, with its client and its output. Its *project* is the Django project if the
-command runs as `manage.py orbit_cli`, and otherwise None. An *open step* has started and has no recorded result.
+An *invocation* is one run of the command line, with its client and its output. Its *project* is the Django project if
+the command runs as `manage.py orbit_cli`, and otherwise None. An *open step* has started and has no recorded result.
 """
 
 import io

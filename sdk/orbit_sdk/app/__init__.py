@@ -6,7 +6,7 @@ its tenant.
 """
 
 from orbit_sdk.app.app import App
-from orbit_sdk.app.canvas import Flow, Signature, chain, chord, group
+from orbit_sdk.app.canvas import Flow, chain, chord, group
 from orbit_sdk.app.config import Config, Priority, QueueConfig
 from orbit_sdk.app.handles import (
     TaskCanceled,
@@ -17,7 +17,7 @@ from orbit_sdk.app.handles import (
     TaskOutcomeUnknown,
     TaskSuperseded,
 )
-from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.app.tasks import AppTask, Signature
 
 __all__ = ["App", "AppTask", "Config", "Priority", "QueueConfig"]
 __all__ += ["Flow", "Signature", "chain", "chord", "group"]

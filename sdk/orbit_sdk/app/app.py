@@ -8,13 +8,12 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk.app import sending
-from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.follow_ups import AppFollowUps, names_with
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
-from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.app.tasks import AppTask, TaskRegistry
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
 from orbit_sdk.models.queues import Queue
@@ -48,7 +47,7 @@ class WorkerOptions(TypedDict, total=False):
     name: str | None
 
 
-class App(AppClient):
+class App(TaskRegistry):
     """A set of tasks for a STRICT namespace. In an AGED namespace, priorities are 0 to 9 and queues have no weights.
 
         app = App(Config(queues={"email": QueueConfig(weight=3)}))
@@ -68,7 +67,6 @@ class App(AppClient):
             raise ConfigError(f"App takes a Config, such as App(Config(default_queue=…)), not {config!r}")
         super().__init__(config or Config(), client)
         self.config.check()
-        self.tasks: dict[str, AppTask[Any, Any]] = {}
         # Orbit records which App owns a schedule. The name of the module that creates the App helps to identify it.
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
 
@@ -129,7 +127,7 @@ class App(AppClient):
         """
 
         def decorator(function: Callable[P, R]) -> AppTask[P, R]:
-            task = AppTask(
+            task: AppTask[P, R] = AppTask(
                 self,
                 function,
                 name=name,
@@ -139,18 +137,10 @@ class App(AppClient):
                 takes_context=takes_context,
                 **options,
             )
-            self._check_names_are_free(task)
-            self.tasks[f"{task.name}@{task.version}"] = task
+            self._add(task)
             return task
 
         return decorator if function is None else decorator(function)
-
-    def _check_names_are_free(self, task: AppTask[Any, Any]) -> None:
-        names_in_use = {name for other in self.tasks.values() if other.version == task.version for name in other.names}
-        for name in task.names:
-            if name in names_in_use:
-                as_alias = "" if name == task.name else f", so it cannot be in the aliases of {task.name!r}"
-                raise ConfigError(f"task {name!r} version {task.version!r} is already registered{as_alias}")
 
     def get_result(self, result_id: str) -> TaskHandle[Any]:
         """Return the handle of one of this app's tasks, or of any flow, given the `id` of an earlier handle.
@@ -214,8 +204,6 @@ class App(AppClient):
         while tasks are short). `normal_reserved_slots` (default: from the configuration) of its slots are kept for
         tasks with priority 0 or lower. Raises ConfigError.
         """
-        from orbit_sdk.worker.worker import Worker  # A program that only submits tasks need not load it.
-
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")
         if normal_reserved_slots is None:

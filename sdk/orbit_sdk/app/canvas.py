@@ -10,8 +10,8 @@ A child task that names no fairness key gets the key of its parent. So if the ca
 (`inherits_key`), the parts must leave out their own.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -19,18 +19,18 @@ from orbit_sdk.app import sending
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import check_before_sending, in_thread, send
 from orbit_sdk.app.start_times import with_start_time
+from orbit_sdk.app.tasks import AppTask, PriorityOf, Signature, default_priority
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contract.idempotency_keys import OPTIONS
 from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX, STEPS_MAX
-from orbit_sdk.encoding.typed_writing import stored
-from orbit_sdk.encoding.values import marked, unmarked
-from orbit_sdk.encoding.wire import check_key, without_none
+from orbit_sdk.encoding.values import unmarked
+from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.tasks.calls import CallBuilder, Definition, Outgoing
 from orbit_sdk.tasks.keys import Tags
-from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
+from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.parameters import NO_PARAMETERS
 from orbit_sdk.worker.handling.flows import (
     FLOW_HANDLER,
@@ -41,78 +41,6 @@ from orbit_sdk.worker.handling.flows import (
     shortened,
 )
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
-lazy from orbit_sdk.app.tasks import AppTask
-
-# Returns the priority for a part's task: the one that the caller gave the whole flow, or else the task's default.
-PriorityOf = Callable[["AppTask[Any, Any]"], int | None]
-
-
-def _default_priority(task: AppTask[Any, Any]) -> int | None:
-    return task._default_priority(task.queue)
-
-
-@dataclass(frozen=True)
-class Signature:
-    """A task with some or all of its arguments, for use in a flow.
-
-    The previous result is passed as the first argument unless the signature is `immutable`.
-    """
-
-    task: AppTask[Any, Any]
-    args: Sequence[Any] = ()
-    kwargs: Mapping[str, Any] = field(default_factory=dict)
-    immutable: bool = False
-
-    def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
-        task = self.task
-        # This submission is never sent. It only turns options that are functions into values.
-        base, scope = SubmitTask(task.queue, task.name, None), sending.tenants().current_scope()
-        builder = CallBuilder(base, self._options(inherits_key), task._parameters, scope)
-        members = builder.template(self.args, self.kwargs).members()
-        part = {
-            "handler": task.name,
-            "handler_version": task.version,
-            # With the outbox, the flow's worker looks up the ID, because a lookup here could need a request to Orbit.
-            "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
-            "args": marked([stored(value, "args") for value in self.args]),
-            "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),
-            "immutable": self.immutable or None,
-            "priority": priority_of(task),
-            **{name: members.get(name) for name in MEMBER_BY_OPTION.values()},
-        }
-        return without_none(part)
-
-    def _options(self, inherits_key: bool) -> TaskOptions:
-        """Return the task's options as they apply to a part of a flow.
-
-        A part is neither debounced nor unique, because its flow needs the result of its own child. It inherits
-        `sensitive` from its flow.
-        """
-        left_out = ["debounce", "unique", "sensitive", *(["fairness_key"] if inherits_key else [])]
-        return self.task.options.without(left_out)
-
-    def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
-        """Raise TypeError unless the task accepts its arguments. `follows` means that a part comes before this one."""
-        gets_previous_result = follows and not self.immutable
-        key_functions = self._options(inherits_key).key_functions
-        if gets_previous_result and key_functions:
-            name, _function = key_functions[0]
-            is_fairness = name == "fairness_key"
-            advice = "pass fairness_key to the flow's apply_async()" if is_fairness else f"a string as {name}"
-            raise ConfigError(
-                f"{self.task.name}: a {name} function needs all arguments when the flow is submitted, "
-                f"but this task receives the previous result. Use si(), or {advice}"
-            )
-        # None is a dummy value for the previous result, which is not known yet.
-        previous_result = [None] if gets_previous_result else []
-        try:
-            self.task.payload([*previous_result, *self.args], self.kwargs)
-        except TypeError as error:
-            hint = " (the previous result is passed first; si() leaves it out)" if gets_previous_result else ""
-            raise TypeError(f"{self.task.name}: {error}{hint}") from None
-
-    def _restored_result(self, result: Any) -> Any:
-        return self.task._restored_result(result)
 
 
 @dataclass(frozen=True)
@@ -123,7 +51,7 @@ class Flow:
     parts: Sequence[Signature | Flow]
     then: Signature | Flow | None = None  # in a chord, what receives the results of `parts`
 
-    def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
+    def part(self, priority_of: PriorityOf = default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         """The flow as JSON. With `inherits_key`, its parts name no fairness key, and so get that of the flow's task."""
         part: dict[str, Any] = {
             self.kind: [member.part(priority_of, inherits_key=inherits_key) for member in self.parts]
@@ -196,7 +124,7 @@ class Flow:
         inherits_key = fairness_key is not None
         self._check_length(has_deadline=expires_in is not None)
         self._check_arguments(follows=False, inherits_key=inherits_key)
-        priority_of = _default_priority if priority is None else lambda task: priority
+        priority_of = default_priority if priority is None else lambda task: priority
         self._check_submissions(priority_of)
 
         self._look_up_queues()

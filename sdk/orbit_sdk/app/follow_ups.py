@@ -7,14 +7,13 @@ from functools import partial
 from typing import Any
 
 from orbit_sdk.app import sending
-from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.app.tasks import AppTask, TaskRegistry
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follow_up_kwargs, signature_warning
 from orbit_sdk.tasks.keys import inherited
-lazy from orbit_sdk.app.app import App
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 _log = logging.getLogger("orbit_sdk.settled")
@@ -23,7 +22,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 class AppFollowUps:
     """Reads the endings of an App's tasks through `client`. Raises ConfigError if an option names no task."""
 
-    def __init__(self, app: App, client: OrbitClient) -> None:
+    def __init__(self, app: TaskRegistry, client: OrbitClient) -> None:
         self._warnings = [warning for _, warning in signature_warnings(app)]
         follow_directly = partial(follow, app, client.submit_task)
         self._watchers = {
@@ -62,12 +61,15 @@ class AppFollowUps:
             pass
 
 
-def names_with(app: App, option: str) -> set[str]:
+def names_with(app: TaskRegistry, option: str) -> set[str]:
     return {name for task in app.tasks.values() if getattr(task.options, option) is not None for name in task.names}
 
 
 def follow(
-    app: App, submit: Callable[[str, SubmitTask], object], cause: Cause, may_pass: tuple[type[Exception], ...] = ()
+    app: TaskRegistry,
+    submit: Callable[[str, SubmitTask], object],
+    cause: Cause,
+    may_pass: tuple[type[Exception], ...] = (),
 ) -> bool:
     """Submit the follow-up task of `cause`, if any. Return False if the App lacks the ended task.
 
@@ -77,7 +79,7 @@ def follow(
     task = next((task for task in of_version if cause.handler in task.names), None)
     if task is None:
         return False
-    if (follow_up := _follow_up_of(task, cause.option)) is not None:
+    if (follow_up := _follow_up_of(app, task, cause.option)) is not None:
         with (
             enqueueing(cause, follow_up.name, is_sensitive=bool(follow_up.options.sensitive), may_pass=may_pass),
             sending.tenants().activated(cause.tags),
@@ -97,22 +99,22 @@ def _request(cause: Cause, task: AppTask[Any, Any], follow_up: AppTask[Any, Any]
     return follow_up.request(args, kwargs, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
 
 
-def signature_warnings(app: App) -> Iterator[tuple[str, str]]:
+def signature_warnings(app: TaskRegistry) -> Iterator[tuple[str, str]]:
     """Yield the option and a description of each follow-up task that could not be called. Raises ConfigError."""
     for task in app.tasks.values():
         for option in OPTIONS:
-            if (follow_up := _follow_up_of(task, option)) is not None:
+            if (follow_up := _follow_up_of(app, task, option)) is not None:
                 warning = signature_warning(option, task.name, task._signature, follow_up.name, follow_up._signature)
                 if warning is not None:
                     yield option, warning
 
 
-def _follow_up_of(task: AppTask[Any, Any], option: str) -> AppTask[Any, Any] | None:
+def _follow_up_of(app: TaskRegistry, task: AppTask[Any, Any], option: str) -> AppTask[Any, Any] | None:
     """Return the task that the option names. Of several versions with that name, the last registered one wins."""
     wanted = getattr(task.options, option)
     if wanted is None:
         return None
-    named = (other for other in reversed(task.app.tasks.values()) if wanted in other.names)
+    named = (other for other in reversed(app.tasks.values()) if wanted in other.names)
     follow_up = wanted if isinstance(wanted, AppTask) else next(named, None)
     if follow_up is None:
         raise ConfigError(f"task {task.name!r}: {option} must be a task of this App or its name, not {wanted!r}")

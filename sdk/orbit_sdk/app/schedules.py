@@ -1,31 +1,25 @@
-"""Collects and changes the schedules of an App's tasks.
+"""Collects the schedules of an App's tasks.
 
 A task has one plan for a cron expression or an interval in its `schedule` option, and one for each named `Schedule`.
 """
 
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from orbit_sdk.app import sending
-from orbit_sdk.app.sending import check_before_sending, send_schedule_change
+from orbit_sdk.app.tasks import AppTask, TaskRegistry
 from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.calls import NO_TENANTS, Scope
-from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
-from orbit_sdk.tasks.schedule_option import Schedule
+from orbit_sdk.tasks.calls import NO_TENANTS
 from orbit_sdk.tasks.schedules import DeclaredTask, TaskPlan, task_name_in_errors
-from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
-lazy from orbit_sdk.app.app import App
-lazy from orbit_sdk.app.tasks import AppTask
 
 
-def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
+def app_schedules(app: TaskRegistry, timezone: str = "UTC") -> list[TaskPlan]:
     scheduled = [task for task in app.tasks.values() if task.options.schedule]
     version_counts = Counter(task.name for task in scheduled)
     plans = []
@@ -38,11 +32,11 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
             if isinstance(when, str | timedelta):
                 run = task._request(task._builder(NO_TENANTS), (), {})
                 plans.append(TaskPlan(name, when, task.options.timezone or timezone, run, aliases))
-            plans += [plan_of(task, schedule, [name, *aliases], timezone) for schedule in task.options.named_schedules]
+            plans += [task._plan_of(schedule, [name, *aliases], timezone) for schedule in task.options.named_schedules]
     return plans
 
 
-def declared_tasks(app: App) -> list[DeclaredTask]:
+def declared_tasks(app: TaskRegistry) -> list[DeclaredTask]:
     """Describe the tasks, so that the plans of `set_schedule` get their current names, queues and options."""
     return [
         DeclaredTask(task.name, task.version, task.queue, task.priority, task.options, partial(_run_of, task))
@@ -55,35 +49,13 @@ def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
     return task._request(task._builder(sending.tenants().scope_of_child(tags)), *task._arguments_in(stored["payload"]))
 
 
-def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
-    # In a Django project, the default time zone is the project's. Django is optional, so it is not imported here.
-    timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
-    with task_name_in_errors(task.name):
-        scope = sending.tenants().current_scope()
-        name, plan = scope.name(name), None
-        if schedule is not None:
-            plan = plan_of(task, replace(schedule, name=name), task.names, timezone or "UTC", scope)
-        change = schedule_change(task.name, task.options, name, plan)
-    if plan is not None:
-        check_before_sending(task.app, plan.task)
-    send_schedule_change(task.app, name, change)
-
-
-def plan_of(
-    task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[str], timezone: str, scope: Scope = NO_TENANTS
-) -> TaskPlan:
-    """Build the plan of a named schedule. `task_names` has the current name first, and `timezone` is the default."""
-    run = task._request(task._builder(scope), schedule.args, schedule.kwargs or {})
-    return named_plan(schedule, run, task.options, task_names, timezone)
-
-
 def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
     """Return every name that the task's plan may have had, before a rename or with another number of versions."""
     names = (*task.names, *(f"{name}@{task.version}" for name in task.names))
     return tuple(name for name in names if len(name) <= NAME_LENGTH_MAX)
 
 
-def app_source(app: App, module_name: str) -> str:
+def app_source(app: TaskRegistry, module_name: str) -> str:
     """Return the name under which the App owns its plans, such as `reports:app:default`."""
     if app.config.schedule_source is not None:
         return app.config.schedule_source

@@ -239,8 +239,6 @@ def _check_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
-    from orbit_sdk.app.schedules import plan_of
-
     builders: list[tuple[str, Callable[[], object]]] = []  # each schedule's name, and the call that converts it
     for path, task in project.tasks.items():
         for schedule in options_of(task, project.backend).named_schedules:
@@ -249,7 +247,7 @@ def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
         for app_task in app.tasks.values():
             for schedule in app_task.options.named_schedules:
                 name = f"{app_task.name}:{schedule.name}"
-                builders.append((name, partial(plan_of, app_task, schedule, app_task.names, "UTC")))
+                builders.append((name, partial(app_task._plan_of, schedule, app_task.names, "UTC")))
     for name, build in builders:
         try:
             build()

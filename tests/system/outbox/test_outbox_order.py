@@ -8,6 +8,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from orbit_sdk import Debounce, SubmitTask
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contract.outbox import table
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches
@@ -38,7 +39,7 @@ def task_of(key: str) -> str:
 
 def flood(queue: str, count: int, *, keys: int = 0) -> None:
     tasks = [SubmitTask(queue, "h", None, fairness_key=str(n % keys) if keys else None) for n in range(count)]
-    entries = [batches.NewEntry(outbox.new_key(), True, outbox.encode_request(one), 0, keys_of(one)) for one in tasks]
+    entries = [batches.NewEntry(new_outbox_key(), True, outbox.encode_request(one), 0, keys_of(one)) for one in tasks]
     batches.add_many(entries, lambda index: [])
 
 

@@ -8,12 +8,11 @@ from django.db.models import F
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import NotFound
-from orbit_sdk.contract.idempotency_keys import is_outbox_key
+from orbit_sdk.contract.idempotency_keys import is_outbox_key, new_outbox_key
 from orbit_sdk.contract.outbox import pruning
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import app_handles
-from orbit_sdk.contrib.django.outbox.entries import new_key
 from orbit_sdk.contrib.django.relay import Relay
 from tasks_app.domain.retention import Retention, succeeded_tasks
 from tasks_app.models import IdempotencyRecord, Namespace
@@ -67,10 +66,10 @@ def project(request, transactional_db, in_days):
 
 
 def test_entries_follow_their_tasks_and_kept_ones_are_not_asked_about_again(project, monkeypatch):
-    failed = {project.run(new_key(), Report.FAILED) for _ in range(3)}
+    failed = {project.run(new_outbox_key(), Report.FAILED) for _ in range(3)}
     monkeypatch.setattr(pruning, "KEYS_MAX", 2)
     monkeypatch.setattr("tasks_app.contract.outbox.pruning.KEYS_MAX", 2)
-    succeeded = {project.run(new_key()), project.run("mine")}
+    succeeded = {project.run(new_outbox_key()), project.run("mine")}
     OutboxEntry.objects.update(next_attempt_at=OutboxEntry.objects.first().next_attempt_at)
     assert project.prune_on(6.9) == failed | succeeded
     assert project.prune_on(7.1) == project.prune_on(29.9) == failed
@@ -86,14 +85,14 @@ def test_entries_follow_their_tasks_and_kept_ones_are_not_asked_about_again(proj
 
 @pytest.mark.parametrize(("given", "days"), [({}, 30), ({"SUCCEEDED": 45}, 45)])
 def test_an_existing_outbox_keeps_its_period_until_the_setting_is_given(project, settings, given, days):
-    key = project.run(new_key())
+    key = project.run(new_outbox_key())
     upgrade()
     retain(settings, **given)
     assert (project.prune_on(days - 0.1), project.prune_on(days + 0.1)) == ({key}, set())
 
 
 def test_an_entry_that_is_sent_again_late_creates_no_second_task(project):
-    project.run(new_key())
+    project.run(new_outbox_key())
     task_id = OutboxEntry.objects.get().task_id
     OutboxEntry.objects.update(state="PENDING", task_id="")  # The relay died before it recorded the receipt.
     project.prune_on(20)
@@ -102,7 +101,7 @@ def test_an_entry_that_is_sent_again_late_creates_no_second_task(project):
 
 
 def test_an_old_entry_that_was_just_sent_keeps_its_key_for_a_second_relay(project):
-    key = project.run(new_key())
+    key = project.run(new_outbox_key())
     OutboxEntry.objects.update(state="PENDING", task_id="")
     project.prune_on(10)
     project.send()
@@ -114,7 +113,7 @@ def test_superseded_entries_expire_although_no_sent_one_gets_that_old(project):
     write("superseded")
     OutboxEntry.objects.update(**SUPERSEDED)
     project.prune_on(29)
-    key = project.run(new_key())
+    key = project.run(new_outbox_key())
     assert project.prune_on(31) == {key}
 
 
@@ -122,7 +121,7 @@ def test_row_counts_stop_growing_under_sustained_load(project, settings):
     retain(settings, SUCCEEDED=2)
     tables, counts = ("task", "attempt", "event", "audit_entry", "idempotency_record", "outbox_outboxentry"), []
     for step in range(1, 7):
-        project.run(new_key())
+        project.run(new_outbox_key())
         project.prune_on(step * 0.75)
         counts.append([count(f"orbit_{table}") for table in tables])
     assert counts[2:] == [counts[1]] * 4

@@ -44,8 +44,8 @@ def test_only_the_large_entries_that_are_sent_are_read(sender: relay.Relay, monk
     size = BATCH_BODY_BYTES_MAX * 2 // 5
     for number in range(6):
         outbox.add(f"k{number}", SubmitTask("work", "h", "x" * size))
-    read, rows = [], sender._table._rows
-    monkeypatch.setattr(sender._table, "_rows", lambda *given: read.append(rows(*given)) or read[-1])
+    read, rows = [], sender._table.execute
+    monkeypatch.setattr(sender._table, "execute", lambda *given: read.append(rows(*given)) or read[-1])
 
     assert sender.run_once().sent == 2
     assert len(str(read)) // size == 2

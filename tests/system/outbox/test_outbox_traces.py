@@ -10,6 +10,7 @@ from opentelemetry import trace
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import BatchItem, OrbitClient, SubmitTask, Worker
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -31,18 +32,18 @@ def new_trace() -> Iterator[str]:
 
 def fill_outbox(queue: str) -> list[str | None]:
     """Write an entry in each way, and return the trace that each must continue."""
-    task, key = SubmitTask(queue, "h", None), outbox.new_key()
+    task, key = SubmitTask(queue, "h", None), new_outbox_key()
     with new_trace() as with_key:
         outbox.add(key, task)
     with new_trace():
         outbox.add(key, task)  # The same call from another trace is no conflict.
-    outbox.add(outbox.new_key(), task)
+    outbox.add(new_outbox_key(), task)
     with new_trace() as without_key:
-        batches.add_new(outbox.new_key(), task)
+        batches.add_new(new_outbox_key(), task)
     with new_trace() as in_bulk:
-        entry = batches.NewEntry(outbox.new_key(), True, outbox.encode_request(task), 0)
+        entry = batches.NewEntry(new_outbox_key(), True, outbox.encode_request(task), 0)
         batches.add_many([entry], lambda index: [])
-    damaged = outbox.add(outbox.new_key(), task)
+    damaged = outbox.add(new_outbox_key(), task)
     OutboxEntry.objects.filter(pk=damaged.pk).update(traceparent="not,a\ntrace")
     return [with_key, None, without_key, in_bulk, None]
 
@@ -63,13 +64,13 @@ def test_the_nodes_relay_keeps_the_trace_of_each_entry(transactional_db: None) -
 def test_a_worker_receives_the_trace_of_relayed_and_direct_submissions(transactional_db: None, orbit_server) -> None:
     with OrbitClient.from_credentials_file(orbit_server.aged.path, url=orbit_server.url) as client:
         queue = client.create_queue(f"traces-{secrets.token_hex(6)}").queue_id
-        task, key = SubmitTask(queue, "h", None), outbox.new_key()
+        task, key = SubmitTask(queue, "h", None), new_outbox_key()
         relayed = fill_outbox(queue)
         Relay(client).run_once()
         with new_trace() as single:
             client.submit_task(key, task)
         with new_trace() as batch:
-            items = client.submit_tasks([BatchItem(key, task), BatchItem(outbox.new_key(), task)]).items
+            items = client.submit_tasks([BatchItem(key, task), BatchItem(new_outbox_key(), task)]).items
         task_ids = [*relayed_ids(), *(item.receipt.task_id for item in items)]
         worker = Worker.from_credentials(client.credentials, queues=[queue])
         worker.handler("h")(lambda ctx, payload: ctx.task.traceparent)

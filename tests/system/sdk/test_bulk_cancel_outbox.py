@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk import Debounce, OrbitClient
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
 from tests.sdk.fake_api import a_task
@@ -14,7 +15,7 @@ pytestmark = pytest.mark.django_db
 
 
 def enqueue(queue: str, **fields: Any) -> str:
-    return outbox.reference_of(outbox.add(outbox.new_key(), a_task(queue, **fields)).key)
+    return outbox.reference_of(outbox.add(new_outbox_key(), a_task(queue, **fields)).key)
 
 
 def states_after_relay(orbit: OrbitClient, *references: str) -> list[str]:

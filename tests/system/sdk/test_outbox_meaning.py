@@ -13,6 +13,7 @@ from django.db import transaction
 from django.db.models import F
 
 from orbit_sdk import Debounce, IdempotencyConflict, InvalidRequest, OrbitClient, SubmitTask, Worker
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -43,7 +44,7 @@ def late(orbit: OrbitClient, queue: str) -> Late:
     """Sends a task that has been in the outbox for two hours."""
 
     def submit(**options: Any) -> Task:
-        entry = outbox.add(outbox.new_key(), SubmitTask(queue, "h", None, **options))
+        entry = outbox.add(new_outbox_key(), SubmitTask(queue, "h", None, **options))
         spend_two_hours()
         send(orbit)
         return orbit.get_task(outbox.reference_of(entry.key))

@@ -101,14 +101,14 @@ class Rounds:
 
         Orbit would run such an *overtaken* call if it arrived after the newer task's start.
         """
-        debounced = [entry for entry in accepted if entry.burst is not None and not entry.is_canceled]
+        debounced = [entry for entry in accepted if entry.debounce_group is not None and not entry.is_canceled]
         self._send_ahead(self._table.overtaken_by(debounced, OVERTAKEN_MAX))
 
     def _send_ahead(self, entry_ids: Sequence[int]) -> None:
         """Send canceled or overtaken entries ahead of their turn. They never run, so their order does not matter."""
         self._sequences.begin_batch()
-        for start in range(0, len(entry_ids), BATCH_ENTRIES_MAX):
-            entries = self._table.still_pending(entry_ids[start : start + BATCH_ENTRIES_MAX])
+        for batch in itertools.batched(entry_ids, BATCH_ENTRIES_MAX, strict=False):
+            entries = self._table.still_pending(batch)
             while not self._orbit.is_unreachable and (part := self._table.first_that_fit(entries)):
                 self._send(part)
                 entries = entries[len(part) :]

@@ -173,7 +173,7 @@ def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
 
 
 class CancelWaits:
-    """Holds back the entries that follow a cancel.
+    """Delays the entries that follow a cancel.
 
     Such an entry stays due for one round, in which the cancels are usually delivered. It is then postponed, so that it
     does not fill the batches.
@@ -190,14 +190,16 @@ class CancelWaits:
     def sendable(self, batch: Sequence[Entry]) -> list[Entry]:
         """Return the entries that no cancel precedes. Cancels are read last, to see those committed with an entry."""
         calls = [entry for entry in batch if not entry.is_canceled]
-        unique_or_debounced = [entry.id for entry in calls if entry.burst is not None or _UNIQUE in entry.request]
+        unique_or_debounced = [
+            entry.id for entry in calls if entry.debounce_group is not None or _UNIQUE in entry.request
+        ]
         if not unique_or_debounced:
             return list(batch)
         statement = _behind_cancels_statement(self._table.by_index("PRIMARY"), unique_or_debounced)
         cancel_postponed_by_id = dict(self._table.execute(statement, self._table.timestamp(), self._table.destination))
         self._waiting |= {entry_id for entry_id, is_postponed in cancel_postponed_by_id.items() if not is_postponed}
-        held = cancel_postponed_by_id.keys() - (self._waiting - self._waited)
-        self._table.postpone(dict.fromkeys(held, self._table.timestamp(seconds=POSTPONE_SECONDS)))
+        waiting_ids = cancel_postponed_by_id.keys() - (self._waiting - self._waited)
+        self._table.postpone(dict.fromkeys(waiting_ids, self._table.timestamp(seconds=POSTPONE_SECONDS)))
         return [entry for entry in batch if entry.id not in cancel_postponed_by_id]
 
 

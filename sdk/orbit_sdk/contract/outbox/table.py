@@ -55,7 +55,7 @@ class Entry(NamedTuple):
     is_canceled: bool
     position: int | None
     attempts: int
-    burst: str | None
+    debounce_group: str | None
     traceparent: str | None
     created_at: datetime
     next_attempt_at: datetime
@@ -101,7 +101,7 @@ class OutboxTable:
         """PostgreSQL plans this much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # The query would read the dead rows.
             return True
-        return bool(self._rows(_ANY_DUE, [self.destination, self.timestamp(seconds=seconds)] * 3))
+        return bool(self.execute(_ANY_DUE, *[self.destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
@@ -133,7 +133,7 @@ class OutboxTable:
         entry_values = [self.destination, now]
         command_values = [self.destination, now, now]
         erasure_values = [self.destination, now]
-        rows = self._rows(statement, [*entry_values, *command_values, *key_values, *erasure_values])
+        rows = self.execute(statement, *entry_values, *command_values, *key_values, *erasure_values)
 
         flag_row = next(row for row in rows if row[0] is None)
         has_commands, has_keys, has_erasures = flag_row[-3:]
@@ -159,6 +159,7 @@ class OutboxTable:
             "request": f"CASE WHEN {size} <= {SMALL_REQUEST_BYTES} THEN request ELSE '' END AS small_request",
             "request_bytes": f"{size} AS request_bytes",
             "is_canceled": "canceled_at IS NOT NULL AS is_canceled",
+            "debounce_group": "burst",
         }
         return ", ".join(computed.get(name) or self.connection.ops.quote_name(name) for name in Entry._fields)
 
@@ -171,7 +172,7 @@ class OutboxTable:
 
     def overtaken_by(self, debounced: Sequence[Entry], limit: int) -> list[int]:
         """Return up to `limit` older pending entries of each of these entries' debounce groups."""
-        newest = {entry.burst: entry for entry in sorted(debounced, key=lambda entry: entry.number)}
+        newest = {entry.debounce_group: entry for entry in sorted(debounced, key=lambda entry: entry.number)}
         if not newest:
             return []
         pending = "(SELECT 'PENDING')" if self.connection.vendor == "postgresql" else "'PENDING'"
@@ -183,12 +184,12 @@ class OutboxTable:
             for part, entry in enumerate(newest.values())
         )
         now = self.timestamp()
-        rows = self._rows(statement, [value for burst in newest for value in (now, burst, self.destination)])
+        rows = self.execute(statement, *[value for group in newest for value in (now, group, self.destination)])
         # An entry that waits for an `on_commit` callback is dated in the future, because its call is yet to be made.
         return [
             entry_id
-            for entry_id, position, burst, is_made in rows
-            if is_made and (position or entry_id) < newest[burst].number
+            for entry_id, position, group, is_made in rows
+            if is_made and (position or entry_id) < newest[group].number
         ]
 
     def first_that_fit(self, entries: Sequence[Entry]) -> list[Entry]:
@@ -214,7 +215,7 @@ class OutboxTable:
             f"SELECT id, fairness_hash, next_attempt_at <= %s {self._keys_after()}"
             f" ORDER BY fairness_hash, next_attempt_at, id {self._limit_clause(limit)}"
         )
-        return self._rows(statement, [self.timestamp(), self.destination, after])
+        return self.execute(statement, self.timestamp(), self.destination, after)
 
     def postpone(self, due_at_by_id: Mapping[int, Timestamp]) -> None:
         changes = {entry_id: {"next_attempt_at": due_at} for entry_id, due_at in due_at_by_id.items()}
@@ -233,7 +234,9 @@ class OutboxTable:
         return statements.delete(self.connection, ids)
 
     def execute(self, statement: str, *values: Any) -> list[Any]:
-        return self._rows(statement, list(values))
+        with self.connection.cursor() as cursor:
+            cursor.execute(statement, values)
+            return list(cursor.fetchall()) if cursor.description else []
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
         return self.moment(self.now() + timedelta(seconds=seconds))
@@ -269,7 +272,7 @@ class OutboxTable:
             f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         )
         latest = self.timestamp(seconds=-_USUAL_COMMIT_SECONDS)
-        ((start,),) = self._rows(f"SELECT LEAST(({first}), %s)::text", [self.destination, latest])
+        ((start,),) = self.execute(f"SELECT LEAST(({first}), %s)::text", self.destination, latest)
         return str(start)
 
     def _limit_clause(self, limit: int) -> str:
@@ -285,8 +288,3 @@ class OutboxTable:
 
     def _on_mysql_by_index(self, names: str) -> str:
         return f"{ENTRY_TABLE} FORCE INDEX ({names})" if self.connection.vendor == "mysql" else ENTRY_TABLE
-
-    def _rows(self, statement: str, values: list[Any]) -> list[Any]:
-        with self.connection.cursor() as cursor:
-            cursor.execute(statement, values)
-            return list(cursor.fetchall()) if cursor.description else []

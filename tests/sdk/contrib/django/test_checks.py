@@ -18,7 +18,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.server import discovery
 from orbit_sdk.contrib.django.worker import polling
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
-from orbit_sdk.contrib.django.worker.task_worker import discover, register, task_worker
+from orbit_sdk.contrib.django.worker.task_worker import discover, register
 from orbit_sdk.errors import api_error
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -108,14 +108,11 @@ def test_an_unreachable_database_is_not_taken_for_a_missing_migration(monkeypatc
         discovery.require_table()
 
 
-def test_a_program_can_build_its_own_worker():
-    with orbit_in_memory() as orbit, override_settings(TASKS=settings_of()):
+def test_the_tasks_of_a_backend_become_handlers():
+    with orbit_in_memory(), override_settings(TASKS=settings_of()):
         path = fresh_tasks().add.module_path
-        queue_ids = [orbit.create_queue(name).queue_id for name in ("default", "email")]
         handlers = Handlers()
 
         register(handlers, "default")
-        worker = task_worker(concurrency=2)
 
         assert path in discover("default") and handlers.get(path, "v1") is not None
-        assert (worker.concurrency, worker.queue_ids, len(worker.handlers)) == (2, queue_ids, len(handlers))

@@ -65,6 +65,8 @@ from orbit_sdk.tasks.options import HORIZON
 from orbit_sdk.tasks.schedule_option import Schedule
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.contrib.django.backend import enqueueing
+lazy from orbit_sdk.contrib.django.outbox import batches, tag_cancels
+lazy from orbit_sdk.contrib.django.results.database_reader import DatabaseReader
 lazy from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 lazy from orbit_sdk.tasks.reading import TaskReader
 lazy from orbit_sdk.tasks.schedules import TaskPlan
@@ -128,7 +130,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         node = None if has_given_client else node_options(self.options)
         if node is None or not node.is_derived:
             return TaskReader(self.client)
-        from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
 
         return DatabaseReader(self.client, node)
 
@@ -232,8 +233,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             overridden = submissions.definition_of(task, options).overridden
             change = schedule_change(task.module_path, options, name, plan, overridden)
         if self.uses_outbox:
-            from orbit_sdk.contrib.django.outbox import batches
-
             batches.store_schedule_change(name, change, backend=self.alias)
         else:
             change.send(self.client)
@@ -290,8 +289,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         tag = self._stored_tag(tag)
         check_reason(reason)
         if self.uses_outbox:
-            from orbit_sdk.contrib.django.outbox import tag_cancels
-
             tag_cancels.cancel_all(self.reader, tag, reason, destination_of(self.alias))
         else:
             warn_of_refused(self.client.cancel_tasks(tag=tag, reason=reason).refused)

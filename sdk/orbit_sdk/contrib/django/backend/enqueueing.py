@@ -6,7 +6,7 @@ call can have it. `masking` keeps sensitive arguments out of logs and errors.
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import signals, submissions, tenant_activation, tenants
@@ -22,9 +22,8 @@ from orbit_sdk.tasks.calls import Calls, Definition, Outgoing, Scope, for_each_c
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.outbox.batches import Written
+lazy from orbit_sdk.contrib.django.outbox.batches import Written, write_call, write_calls
+lazy from orbit_sdk.contrib.django.outbox.indexes import tags_in
 
 
 def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
@@ -88,8 +87,6 @@ class _Calls:
     def send_one(self) -> None:
         backend, (call,) = self._backend, self._outgoing
         if self._uses_outbox:
-            from orbit_sdk.contrib.django.outbox.batches import write_call
-
             self._note_written(write_call(call, self._definition(), backend.alias))
         else:
             accepted = submit_call(backend.client, call, self._definition(), seconds=backend.submit_seconds())
@@ -98,8 +95,6 @@ class _Calls:
     def send_all(self) -> None:
         backend, calls = self._backend, self._outgoing
         if self._uses_outbox:
-            from orbit_sdk.contrib.django.outbox.batches import write_calls
-
             self._note_written(write_calls(calls, self._definition(), backend.alias))
         else:
             receipts = submit_calls(backend.client, calls, self._definition(), seconds=backend.submit_seconds())
@@ -112,7 +107,6 @@ class _Calls:
         return submissions.definition_of(self._task, self._options)
 
     def _note_written(self, written: Written) -> None:
-        from orbit_sdk.contrib.django.outbox.indexes import tags_in
 
         for result, earlier in zip(self.results, written.earlier, strict=True):
             update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)

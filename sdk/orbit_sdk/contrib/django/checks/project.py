@@ -1,7 +1,6 @@
 """Registers Orbit's system checks for `manage.py check`.
 
-The tasks library is imported inside functions, because a project that only uses the outbox has none. So is the worker,
-which a web process does not need.
+The worker is imported lazily, because a web process does not need it.
 
 A mistake is reported only once, so a check may skip an error that another one reports.
 """
@@ -12,7 +11,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote
 
 from django.apps import apps
@@ -33,12 +32,15 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, signature_warning
 from orbit_sdk.worker.internals.checking import ADVICE, problems_in
+lazy from orbit_sdk.app.follow_ups import signature_warnings
+lazy from orbit_sdk.app.sending import policy_of_app
+lazy from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
+lazy from orbit_sdk.contrib.django.worker.atomic.databases import database_of, require_migration
+lazy from orbit_sdk.contrib.django.worker.execution import configuration_errors
+lazy from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, follow_up_of, orbit_backend, task_signature
 lazy from orbit_sdk.tasks.submission_rules import check_submission
+lazy from orbit_sdk.worker.handling.handlers import Handlers
 lazy from orbit_sdk.worker.internals import asgiref, django, optional, python
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend
-    from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 
 register(check_tenant_apps)
 register(check_character_sets, Tags.database)
@@ -47,9 +49,7 @@ register(check_unread_outboxes, Tags.database)
 
 @register
 def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    for backend in _backends():
-        from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
-
+    for backend in orbit_backends().values():
         if any(setting_errors(backend.options)):
             continue  # The backend's own check reports these. No task's options can be read until they are fixed.
         project = ProjectTasks(backend.alias)
@@ -87,8 +87,8 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 @register(deploy=True)
 def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     """Only a deployment needs credentials."""
-    for backend in _backends():
-        yield from backend.check_connection()
+    for alias in orbit_backends():
+        yield from orbit_backend(alias).check_connection()
 
 
 @register(Tags.urls)
@@ -126,7 +126,6 @@ def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 @register(Tags.database)
 def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
     """On MySQL and MariaDB, only InnoDB tables are rolled back."""
-    from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
 
     for alias in databases or ():
         if alias == router.db_for_write(OutboxEntry):
@@ -184,7 +183,6 @@ def _check_limited_queues(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report what cannot be checked at import: the database of `atomic`, and a dotted path in `reconcile`."""
-    from orbit_sdk.contrib.django.worker.atomic.databases import database_of, require_migration
 
     tasks = [(task.name, task.options, task.load_reconcile) for app in project.apps for task in app.tasks.values()]
     for path, task in project.tasks.items():
@@ -200,8 +198,6 @@ def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_follow_ups(project: ProjectTasks) -> Iterator[CheckMessage]:
-    from orbit_sdk.app.follow_ups import signature_warnings
-    from orbit_sdk.contrib.django.worker.task_worker import follow_up_of, task_signature  # needs a tasks library
 
     warnings: list[tuple[str, str | None]] = []
     for (path, task), option in product(project.tasks.items(), OPTIONS):
@@ -258,7 +254,6 @@ def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
     """These are only warnings, because a call can set other options."""
-    from orbit_sdk.app.sending import policy_of_app
 
     for path, task in project.tasks.items():
         try:
@@ -280,7 +275,6 @@ def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_execution(project: ProjectTasks) -> Iterator[CheckMessage]:
-    from orbit_sdk.contrib.django.worker.execution import configuration_errors
 
     for problem in configuration_errors(project.backend, project.tasks):
         yield Error(f"TASKS[{project.backend.alias!r}]: {problem}", id="orbit_sdk.E001")
@@ -288,7 +282,6 @@ def _check_execution(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 def _check_worker(project: ProjectTasks) -> Iterator[CheckMessage]:
     """These are only warnings, because the web process still works."""
-    from orbit_sdk.worker.handling.handlers import Handlers
 
     problems = []
     try:
@@ -299,16 +292,6 @@ def _check_worker(project: ProjectTasks) -> Iterator[CheckMessage]:
         problems.append(str(error))
     for problem in problems:
         yield Warning(f"TASKS[{project.backend.alias!r}]: a worker cannot start: {problem}", id="orbit_sdk.W010")
-
-
-def _backends() -> list[OrbitBackend]:
-    if not getattr(settings, "TASKS", None):
-        return []  # The project uses only the outbox.
-    from orbit_sdk.contrib.django.backend import OrbitBackend
-    from orbit_sdk.contrib.django.compat import task_backends
-
-    backends = [task_backends[alias] for alias in settings.TASKS]
-    return [backend for backend in backends if isinstance(backend, OrbitBackend)]
 
 
 @register(Tags.urls, deploy=True)

@@ -15,7 +15,7 @@ from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
-from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
+from orbit_sdk.contrib.django.compat import DjangoTask, Task, TaskResult
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.tasks.call_types import CallTypes
@@ -65,14 +65,12 @@ def is_payload(payload: Any) -> bool:
 
 def known_task(path: str) -> DjangoTask | None:
     """Return the task with this module path or alias, and import its module if necessary."""
-    from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
-
     try:
         attribute = import_string(path)
     except ImportError:
         autodiscover_modules("tasks")  # The path may be an alias of a task that is not imported yet.
         return _renamed_task(path)
-    if isinstance(attribute, compat.Task):
+    if isinstance(attribute, Task):
         return attribute
     # After `later = task(function)`, the path names the plain function.
     return declared_task(path)

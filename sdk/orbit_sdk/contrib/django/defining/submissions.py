@@ -5,10 +5,9 @@ Orbit refuses a repeated idempotency key if the content differs, but one call ha
 namespace's policy.
 """
 
-import hashlib
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime
@@ -21,6 +20,7 @@ from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, encoded, read_payload
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Definition, Scope, find_earlier_call
@@ -75,17 +75,12 @@ def check_arguments(
         raise TypeError(f"{task.module_path} does not accept these arguments: {error}") from None
 
 
-@contextmanager
-def unchecked_arguments() -> Iterator[None]:
+def unchecked_arguments() -> AbstractContextManager[object]:
     """Skip `check_arguments` when a worker enqueues a follow-up task.
 
     A TypeError there would lose the call. Without the check, the task fails when it runs, and can be replayed.
     """
-    token = _checks_arguments.set(False)
-    try:
-        yield
-    finally:
-        _checks_arguments.reset(token)
+    return _checks_arguments.set(False)
 
 
 def aware_run_after(task: DjangoTask) -> datetime | None:
@@ -100,7 +95,7 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
         return []
     direct_payload = {name: value for name, value in task.payload.items() if name != "id"}
-    reference = hashlib.sha256(key.encode()).hexdigest()[:32]
+    reference = reference_of(key)
     outbox_payload = {"id": reference, **direct_payload}
     levels = possible_levels(call.priority)
     forms = []

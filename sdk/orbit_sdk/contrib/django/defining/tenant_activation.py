@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
 
@@ -21,10 +21,8 @@ from orbit_sdk.contrib.django.defining import tenants
 from orbit_sdk.contrib.django.sharing.destinations import main_backend
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.tasks.calls import Scope, Tenants
-
-if TYPE_CHECKING:
-    from orbit_sdk.tasks.execution import Middleware
-    from orbit_sdk.worker.handling.context import Context
+lazy from orbit_sdk.tasks.execution import Middleware, load_middleware
+lazy from orbit_sdk.worker.handling.context import Context
 
 Activation = Callable[[], AbstractContextManager[None]]
 
@@ -73,13 +71,8 @@ def in_thread_pools(settings: Mapping[str, Any], tenant: str | None, attempt: ob
     return attempt_scope.entered(attempt_scope.current()._replace(activate_tenant=activation))
 
 
-@contextmanager
-def during_attempt(activation: Activation) -> Iterator[None]:
-    token = _of_attempt.set(activation)
-    try:
-        yield
-    finally:
-        _of_attempt.reset(token)
+def during_attempt(activation: Activation) -> AbstractContextManager[object]:
+    return _of_attempt.set(activation)
 
 
 def of_attempt() -> AbstractContextManager[None]:
@@ -127,7 +120,6 @@ def _main_settings() -> Mapping[str, Any]:
 
 
 def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitStack:
-    from orbit_sdk.tasks.execution import load_middleware  # It loads much of the worker, unlike the rest of enqueue().
 
     items = settings.get("MIDDLEWARE", ())
     middleware = load_middleware(items, "MIDDLEWARE")

@@ -6,8 +6,8 @@ must give one call the same keys.
 """
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
@@ -127,28 +127,18 @@ def tenant_in(tags: Iterable[str]) -> str | None:
     return None
 
 
-@contextmanager
-def following(key: str, tags: Collection[str]) -> Iterator[None]:
+def following(key: str, tags: Collection[str]) -> AbstractContextManager[object]:
     """Treat the block's call as a follow-up task with this key. It gets the tenant in `tags`, those of its cause."""
-    token = _follow_up.set(_FollowUp(key, tags))
-    try:
-        yield
-    finally:
-        _follow_up.reset(token)
+    return _follow_up.set(_FollowUp(key, tags))
 
 
 def is_following() -> bool:
     return _follow_up.get() is not None
 
 
-@contextmanager
-def defaulting_to(tenant: str) -> Iterator[None]:
+def defaulting_to(tenant: str) -> AbstractContextManager[object]:
     """Give the block's calls this tenant, unless the project has activated one."""
-    token = _default_tenant.set(tenant)
-    try:
-        yield
-    finally:
-        _default_tenant.reset(token)
+    return _default_tenant.set(tenant)
 
 
 def is_active(settings: Mapping[str, Any], tenant: str) -> bool:

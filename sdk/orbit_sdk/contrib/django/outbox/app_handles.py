@@ -5,7 +5,7 @@
 
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from asgiref.sync import sync_to_async
 
@@ -27,8 +27,6 @@ from orbit_sdk.tasks.calls import Definition, Outgoing
 from orbit_sdk.tasks.controls import Control
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
-
-T = TypeVar("T")
 
 
 class SupersededInOutbox(TaskSuperseded):
@@ -80,7 +78,7 @@ class OutboxHandle(TaskHandle[Any]):
         batches.store_schedule_change(name, change)
 
     @staticmethod
-    async def in_database_thread(function: Callable[[], T]) -> T:
+    async def in_database_thread[T](function: Callable[[], T]) -> T:
         return await sync_to_async(function)()
 
     def __repr__(self) -> str:
@@ -146,7 +144,7 @@ class OutboxHandle(TaskHandle[Any]):
     def _control(self) -> Control:
         return OutboxControl(self.reference, lambda: self._client, destination_of(None))
 
-    async def _in_thread(self, function: Callable[[], T]) -> T:
+    async def _in_thread[T](self, function: Callable[[], T]) -> T:
         return await self.in_database_thread(function)
 
 

@@ -7,18 +7,24 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import batched
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
 from django.utils import timezone
 
 from orbit_sdk.contract.limits import KIB, PAYLOAD_BYTES_MAX
-from orbit_sdk.contract.outbox.erasures import is_sensitive
 from orbit_sdk.contract.outbox.sequences import sequence_key_in
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox import entries as outbox
-from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of, tags_in
+from orbit_sdk.contrib.django.outbox.indexes import (
+    NO_KEYS,
+    EntryKeys,
+    add_related_rows,
+    has_related_members,
+    keys_of,
+    needs_related_rows,
+)
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
@@ -34,7 +40,7 @@ KEYS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
 _ROW_BYTES = 520  # more than a row needs besides its request
 _COLUMNS = (
     *("key", "key_digest", "request", "priority", "destination", "next_attempt_at", "created_at", "updated_at"),
-    *EntryKeys._fields,
+    *("fairness_hash", "burst"),  # `EntryKeys`
     *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
 )
 _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
@@ -104,7 +110,9 @@ def add_many(
         to_insert = [entry for key, entry in first_with_key.items() if key not in existing_by_key]
         existing_by_key |= _insert_unless_taken(to_insert, alias, destination, now)
         inserted = [entry for entry in to_insert if entry.key not in existing_by_key]
-        _add_related_rows(inserted, alias)
+        # The related rows contain the entries' IDs, so those entries are read back.
+        with_related_rows = _stored([entry.key for entry in inserted if has_related_members(entry.request)], alias)
+        add_related_rows(with_related_rows.values(), alias)
 
         earlier: list[OutboxEntry | None] = []
         for index, entry in enumerate(entries):
@@ -133,7 +141,7 @@ def add_new(
     round trips for a transaction.
     """
     alias = outbox.database()
-    has_related_rows = task.sensitive or task.tags or task.sequence_key
+    has_related_rows = needs_related_rows(task)
     if together_with is not None and (has_related_rows or connections[alias].vendor != "postgresql"):
         with transaction.atomic(using=alias, savepoint=False):
             with connections[alias].cursor() as cursor:
@@ -147,19 +155,6 @@ def add_new(
         _insert([entry], alias, destination, now, together_with)
     wake_relay_on_commit(alias, destination)
     return now
-
-
-def _add_related_rows(inserted: Sequence[NewEntry], alias: str) -> None:
-    # These rows contain the entries' IDs, so the entries are read back.
-    sensitive_keys = [entry.key for entry in inserted if is_sensitive(entry.request)]
-    if sensitive_keys:
-        outbox.schedule_erasures(_stored(sensitive_keys, alias).values(), alias)
-    tagged_keys = [entry.key for entry in inserted if tags_in(entry.request)]
-    if tagged_keys:
-        index_tags(_stored(tagged_keys, alias).values(), alias)
-    keys_in_sequences = [entry.key for entry in inserted if sequence_key_in(entry.request)]
-    if keys_in_sequences:
-        add_places(_stored(keys_in_sequences, alias).values(), alias)
 
 
 def _require_same_call(
@@ -181,8 +176,7 @@ def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
     if keys:
         outbox.begin_writing(alias)
     entry_by_key: dict[str, OutboxEntry] = {}
-    for first in range(0, len(keys), KEYS_PER_QUERY):
-        digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
+    for digests in batched(map(outbox.digest_of, keys), KEYS_PER_QUERY, strict=False):
         entry_by_key |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
     return entry_by_key
 
@@ -208,7 +202,7 @@ def _insert_unless_taken(
                 rival_by_key[model.key] = stored
     if ordered is not entries:
         _number_in_order_of_calls(
-            [entry for entry in entries if entry.keys.burst and entry.key not in rival_by_key], alias
+            [entry for entry in entries if entry.keys.debounce_group and entry.key not in rival_by_key], alias
         )
     return rival_by_key
 
@@ -228,7 +222,7 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None:
     """Store the order of debounced calls in `position`, because the last call wins and their IDs are in lock order."""
-    if len({entry.keys.burst for entry in debounced}) == len(debounced):  # No two of them compete.
+    if len({entry.keys.debounce_group for entry in debounced}) == len(debounced):  # No two of them compete.
         return
     stored = _stored([entry.key for entry in debounced], alias)
     for entry, position in zip(debounced, sorted(row.pk for row in stored.values()), strict=True):
@@ -300,12 +294,12 @@ def write_call(call: Outgoing, definition: Definition, backend: str | None = Non
     if call.is_new:
         return Written(add_new(call.key, submission, backend=backend), [None])
     try:
-        entry, is_created = entries.get_or_add(call.key, submission, backend=backend)
-    except entries.OutboxConflict as conflict:
+        entry, is_created = outbox.get_or_add(call.key, submission, backend=backend)
+    except outbox.OutboxConflict as conflict:
         if conflict.entry is None:  # An entry of another destination has the key.
             raise
         entry, is_created = conflict.entry, False
-        entries.require_same_call(entry, [submission, *definition.other_forms(call.key, submission)], definition)
+        outbox.require_same_call(entry, [submission, *definition.other_forms(call.key, submission)], definition)
     return Written(entry.created_at, [None if is_created else entry])
 
 
@@ -318,7 +312,7 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
             if call.template is not template:
                 template = call.template
                 encode = request_encoder(template)
-                priority, keys = entries.sending_priority(template), keys_of(template)
+                priority, keys = outbox.sending_priority(template), keys_of(template)
             new_entries.append(NewEntry(call.key, call.is_new, encode(call.payload), priority, keys))
         except InvalidRequest as error:
             prefix_call_index(error, index)
@@ -332,10 +326,10 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
 
 def store_schedule_change(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
     """Store the change. `name` lacks the task's name, so that changes stay in order when the task is renamed."""
-    alias, destination, now = entries.database(), destination_of(backend), timezone.now()
-    request = None if change.task is None else entries.encode_request(change.task)
+    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    request = None if change.task is None else outbox.encode_request(change.task)
     # The command concerns no task, so its reference is a digest that groups the changes of one schedule.
-    reference = entries.digest_of(f"schedule\0{name}")[:32]
+    reference = outbox.reference_of(f"schedule\0{name}")
     members: dict[str, object] = {"deleted": change.deleted, "times": change.times, "request": request}
     if change.own_options is not None:
         members["own_options"] = change.own_options

@@ -7,10 +7,10 @@ definition.
 
 import hashlib
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from django.db import DatabaseError, IntegrityError, connections, router, transaction
@@ -19,16 +19,16 @@ from django.utils import timezone
 
 from orbit_sdk.client.repeating import poll_pauses
 from orbit_sdk.contract import limits
-from orbit_sdk.contract.idempotency_keys import is_derived, is_workflow_key, new_outbox_key
-from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, CHECK_SECONDS_MIN, PAYLOAD_BYTES_MAX
+from orbit_sdk.contract.idempotency_keys import is_derived, is_workflow_key
+from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox import erasures, old_rows
 from orbit_sdk.contract.outbox.erasures import ERASED, erased
 from orbit_sdk.contract.outbox.rows import TOO_OLD
 from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.contrib.django.defining.submissions import possible_levels
-from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_places, index_tags, keys_of
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_related_rows, keys_of, needs_related_rows
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
 from orbit_sdk.encoding.jsoncodec import (
@@ -93,10 +93,6 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
     return add(key, task, using=alias)
 
 
-def new_key() -> str:
-    return new_outbox_key()
-
-
 def add(
     key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
 ) -> OutboxEntry:
@@ -111,7 +107,7 @@ def get_or_add(
     request = encode_request(task)
     destination = destination_of(backend)
     entry = new_entry(key, request, sending_priority(task), destination, timezone.now(), keys_of(task))
-    has_related_rows = task.sensitive or task.tags or task.sequence_key
+    has_related_rows = needs_related_rows(task)
     with transaction.atomic(using=alias) if has_related_rows else nullcontext():
         if is_new:
             entry.save(using=alias, force_insert=True)
@@ -120,36 +116,11 @@ def get_or_add(
             stored = get_or_insert(entry, alias)
             require_same(stored, entry)
         is_created = stored is entry
-        if is_created:
-            _add_related_rows(entry, task, alias)
+        if is_created and has_related_rows:
+            add_related_rows([entry], alias)
     if is_created:
         wake_relay_on_commit(alias, entry.destination)
     return stored, is_created
-
-
-def _add_related_rows(entry: OutboxEntry, task: SubmitTask, alias: str) -> None:
-    if task.sensitive:
-        schedule_erasures([entry], alias)
-    if task.tags:
-        index_tags([entry], alias)
-    if task.sequence_key:
-        add_places([entry], alias)
-
-
-def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
-    commands = [
-        OutboxCommand(
-            reference=reference_of(entry.key),
-            entry_id=entry.pk,
-            destination=entry.destination,
-            action=erasures.ACTION,
-            state=erasures.STATE,
-            next_attempt_at=entry.created_at + timedelta(seconds=CHECK_SECONDS_MIN),
-            created_at=entry.created_at,
-        )
-        for entry in entries
-    ]
-    OutboxCommand.objects.using(alias).bulk_create(commands, batch_size=1000)
 
 
 def new_entry(
@@ -162,7 +133,7 @@ def new_entry(
         priority=priority,
         destination=destination,
         fairness_hash=keys.fairness_hash,
-        burst=keys.burst,
+        burst=keys.debounce_group,
         traceparent=current_traceparent(),
         next_attempt_at=now,
         created_at=now,

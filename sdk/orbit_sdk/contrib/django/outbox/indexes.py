@@ -1,4 +1,4 @@
-"""Derives the columns and rows by which relays and searches find outbox entries.
+"""Derives the columns and the *related rows* by which relays and searches find outbox entries.
 
 A *place* is a row that lists an unsent entry under its sequence, so that relays send the sequence in order. The columns
 hold hashes, so that keys are compared byte for byte whatever the database's collation.
@@ -6,27 +6,31 @@ hold hashes, so that keys are compared byte for byte whatever the database's col
 
 import hashlib
 import json
-from collections.abc import Iterable
+from collections.abc import Collection
+from datetime import timedelta
 from typing import NamedTuple
 
 from django.db.models import QuerySet
 
+from orbit_sdk.contract.limits import CHECK_SECONDS_MIN
+from orbit_sdk.contract.outbox import erasures
+from orbit_sdk.contract.outbox.erasures import is_sensitive
 from orbit_sdk.contract.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUEUE_BITS
 from orbit_sdk.contract.outbox.sequences import sequence_key_in
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxPlace, OutboxTag
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxPlace, OutboxTag
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models.tasks import SubmitTask
 
 
 class EntryKeys(NamedTuple):
-    """The columns by which relays group entries. `burst` identifies the debounce group.
+    """The columns by which relays group entries.
 
     `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits.
     """
 
     fairness_hash: int = 0
-    burst: str | None = None
+    debounce_group: str | None = None  # stored in the column `burst`
 
 
 NO_KEYS = EntryKeys()
@@ -48,13 +52,44 @@ def _digest(*parts: object) -> str:
     return hashlib.sha256(json.dumps(parts, default=str).encode()).hexdigest()
 
 
-def add_places(entries: Iterable[OutboxEntry], alias: str) -> None:
+def needs_related_rows(task: SubmitTask) -> bool:
+    return bool(task.sensitive or task.tags or task.sequence_key)
+
+
+def has_related_members(request: str) -> bool:
+    """Like `needs_related_rows`, for an encoded submission."""
+    return bool(is_sensitive(request) or tags_in(request) or sequence_key_in(request))
+
+
+def add_related_rows(entries: Collection[OutboxEntry], alias: str) -> None:
+    """Insert the erasures, tags and places of these new entries."""
+    commands = [_erasure_of(entry) for entry in entries if is_sensitive(entry.request)]
+    OutboxCommand.objects.using(alias).bulk_create(commands, batch_size=1000)
+
+    tags = [
+        OutboxTag(digest=reference_of(tag), entry_id=entry.pk) for entry in entries for tag in tags_in(entry.request)
+    ]
+    OutboxTag.objects.using(alias).bulk_create(tags, batch_size=1000)
+
     # `reference_of` serves only as a short hash. The entries' IDs give their order in the sequence.
     places = [
-        OutboxPlace(id=entry.pk, digest=reference_of(f"{entry.destination}\n{sequence_key_in(entry.request)}"))
+        OutboxPlace(id=entry.pk, digest=reference_of(f"{entry.destination}\n{sequence_key}"))
         for entry in entries
+        if (sequence_key := sequence_key_in(entry.request))
     ]
     OutboxPlace.objects.using(alias).bulk_create(places, batch_size=1000)
+
+
+def _erasure_of(entry: OutboxEntry) -> OutboxCommand:
+    return OutboxCommand(
+        reference=reference_of(entry.key),
+        entry_id=entry.pk,
+        destination=entry.destination,
+        action=erasures.ACTION,
+        state=erasures.STATE,
+        next_attempt_at=entry.created_at + timedelta(seconds=CHECK_SECONDS_MIN),
+        created_at=entry.created_at,
+    )
 
 
 def tags_in(request: str) -> list[str]:
@@ -62,13 +97,6 @@ def tags_in(request: str) -> list[str]:
     if '"tags"' not in request:
         return []
     return list(decode(request).get("tags", ()))
-
-
-def index_tags(entries: Iterable[OutboxEntry], alias: str) -> None:
-    rows = [
-        OutboxTag(digest=reference_of(tag), entry_id=entry.pk) for entry in entries for tag in tags_in(entry.request)
-    ]
-    OutboxTag.objects.using(alias).bulk_create(rows, batch_size=1000)
 
 
 def entries_with_tag(tag: str, alias: str, destination: str) -> QuerySet[OutboxEntry]:

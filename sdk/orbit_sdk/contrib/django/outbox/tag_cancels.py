@@ -10,7 +10,7 @@ entry that meets `condition`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import batched, islice
 from typing import Any
 
 from django.db import transaction
@@ -52,8 +52,8 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
         entries.begin_writing(alias)
         targets = _find_targets(reader, tag, destination)
         payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
-        for first in range(0, len(targets), CANCELS_MAX):
-            controls.store_cancels(dict(targets[first : first + CANCELS_MAX]), payload, destination)
+        for batch in batched(targets, CANCELS_MAX, strict=False):
+            controls.store_cancels(dict(batch), payload, destination)
 
 
 def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, controls.EntryState | None]]:

@@ -19,7 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.contract import notifications
-from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener, socket_address, wake_relay
+from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, socket_address, wake_relay
 from orbit_sdk.worker.internals.django import runs_commit_hooks
 
 _log = logging.getLogger("orbit_sdk.outbox")
@@ -108,9 +108,3 @@ def channel_of(destination: str) -> str:
 def address_of(database: Mapping[str, Any], destination: str) -> bytes:
     name, host, port = str(database["NAME"]), str(database.get("HOST") or ""), str(database.get("PORT") or "")
     return socket_address(engine=database["ENGINE"], name=name, host=host, port=port, destination=destination)
-
-
-class WakeUps(Listener):
-    def __init__(self, using: str, destination: str) -> None:
-        super().__init__(address_of(connections[using].settings_dict, destination))
-        self.listen()

@@ -7,8 +7,7 @@ While every entry is announced, the relay can poll less often. But a writer may 
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
 A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
-entries, the next begins no sooner than BATCHING_SECONDS later. Here, a notification counts as a wake-up, and a
-*session* is a database connection.
+entries, the next begins no sooner than BATCHING_SECONDS later. For that pause, a notification counts as a wake-up.
 """
 
 import logging
@@ -26,7 +25,7 @@ from django.db import connections
 
 from orbit_sdk.contract import notifications
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS, Listener
-from orbit_sdk.contrib.django.outbox.wakeups import STREAM, WakeUps, channel_of, uses_notifications
+from orbit_sdk.contrib.django.outbox.wakeups import STREAM, address_of, channel_of, uses_notifications
 
 _log = logging.getLogger("orbit_sdk.outbox")
 DISTRUST_SECONDS = 25 * 3600.0  # more than a day, because a missed entry may come from a daily job
@@ -39,12 +38,13 @@ SATURATED_BATCHING_SECONDS = 0.2
 SHARED_POLL_SECONDS = 0.05
 
 
-class Announcements(WakeUps):
+class Announcements(Listener):
     """Adds notifications to the wake-ups. Times are those of `time.monotonic()`, and minus infinity means never."""
 
     def __init__(self, using: str, destination: str) -> None:
-        super().__init__(using, destination)
         self._connection = connections[using]
+        super().__init__(address_of(self._connection.settings_dict, destination))
+        self.listen()
         self._channel = channel_of(destination)
         # A pooled session cannot listen, because the relay returns it to the pool between two polls.
         is_pooled = self._connection.settings_dict["OPTIONS"].get("pool")

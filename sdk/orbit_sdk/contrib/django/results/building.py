@@ -3,15 +3,14 @@
 A result shows its *enqueue values*: `enqueued_at`, and the call's options as fields of `result.task`. They come from
 the outbox entry, or else from the task in Orbit.
 
-`result_of_entry` starts from an entry, and `result_of_task` from an ID without one. `result_of_row` and
-`result_of_found` take a task that a wait or a search by tag has read already.
+`result_of_entry` starts from an entry. `result_of_row` and `result_of_found` take a task that has been read already.
 """
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from django.apps import apps
 from django.conf import settings
@@ -53,10 +52,11 @@ from orbit_sdk.tasks.reading import FoundTask, TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.internals.django import set_return_value
 lazy from orbit_sdk.client.blocking import OrbitClient
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.models import OutboxEntry
-    from orbit_sdk.worker.handling.context import Context, OfferedTask
+lazy from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+lazy from orbit_sdk.contrib.django.outbox import entries
+lazy from orbit_sdk.contrib.django.outbox.entries import canceled_message
+lazy from orbit_sdk.contrib.django.outbox.indexes import tags_in
+lazy from orbit_sdk.worker.handling.context import Context, OfferedTask
 
 _log = logging.getLogger("orbit_sdk.tasks")
 APP = "orbit_sdk.contrib.django"
@@ -222,10 +222,6 @@ def result_of_entry(
     return result
 
 
-def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
-    return result_of_row(backend, result_id, get_task(backend, result_id, result_id))
-
-
 def result_of_row(
     backend: SendsToOrbit, result_id: str, row: Task, entry: OutboxEntry | None = None
 ) -> OrbitTaskResult:
@@ -275,15 +271,12 @@ def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
 def find_entry(reference: str) -> OutboxEntry | None:
     if not apps.is_installed(APP):
         return None
-    from orbit_sdk.contrib.django.outbox import entries  # its models need the app registry
 
     return entries.find(reference)
 
 
 def read_refusal(result: OrbitTaskResult, entry: OutboxEntry) -> None:
     """Make the result FAILED if its entry was refused or canceled. One that a relay will try again stays READY."""
-    from orbit_sdk.contrib.django.models import OutboxState  # needs the app registry
-    from orbit_sdk.contrib.django.outbox.entries import canceled_message
 
     if entry.state == OutboxState.PENDING and entry.canceled_at:  # READY until it is certain that it did not start
         result.metadata.update(orbit_state="PENDING", cancel_requested=True)
@@ -340,8 +333,6 @@ def get_task(backend: SendsToOrbit, task_id: str, result_id: str) -> Task:
 def visible_entry(backend: SendsToOrbit, result_id: str) -> OutboxEntry | None:
     entry = find_entry(result_id)
     if entry is not None:
-        from orbit_sdk.contrib.django.outbox.indexes import tags_in  # its models need the app registry
-
         _require_visible(backend, result_id, tags_in(entry.request))
     return entry
 

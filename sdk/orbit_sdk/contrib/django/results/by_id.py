@@ -3,8 +3,6 @@
 A reference and a task ID have the same form, so the outbox is searched first.
 """
 
-from typing import TYPE_CHECKING
-
 from orbit_sdk.contract.limits import NO_SUCH_TASK
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.results import building
@@ -12,9 +10,8 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.contrib.django.sharing.destinations import MAIN, SendsToOrbit, alias_in, destination_of
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ApiError, ConfigError
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.models import OutboxEntry
+lazy from orbit_sdk.contrib.django.models import OutboxEntry
+lazy from orbit_sdk.contrib.django.outbox import entries
 
 
 def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
@@ -22,7 +19,7 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
     if entry is not None:
         return building.result_of_entry(backend, result_id, entry)
     try:
-        return building.result_of_task(backend, result_id)
+        return building.result_of_row(backend, result_id, building.get_task(backend, result_id, result_id))
     except ConfigError as error:
         if not backend.uses_outbox:
             raise
@@ -61,7 +58,6 @@ def wait_for_result(backend: SendsToOrbit, result_id: str, timeout: float | None
 
 
 def _wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | None) -> None:
-    from orbit_sdk.contrib.django.outbox import entries  # Its models need the app registry.
 
     try:
         task_id, seconds_left = entries.wait_until_sent(result_id, timeout=timeout)

@@ -9,7 +9,6 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from django.db import Error as DatabaseError
 from django.db import router
@@ -29,8 +28,6 @@ from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import FoundTask, TagSearch, TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
 
-T = TypeVar("T")
-Q = TypeVar("Q")
 _log = logging.getLogger("orbit_sdk.tasks")
 POLL_SECONDS_MAX = 0.25
 WAIT_REASON_SECONDS = 1.0
@@ -85,7 +82,7 @@ class DatabaseReader(TaskReader):
                 raise wait_timeout(task_id, task, timeout or 0.0)
             time.sleep(min(seconds_left(), next(pauses)))
 
-    def _read(
+    def _read[T](
         self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_api: Callable[[str], T]
     ) -> T:
         check_id(task_id, place="task_id")
@@ -94,7 +91,7 @@ class DatabaseReader(TaskReader):
             raise NotFound(code="NOT_FOUND", status=404, message=NO_SUCH_TASK)
         return answer
 
-    def _look_up(
+    def _look_up[Q, T](
         self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_api: Callable[[Q], T]
     ) -> T | None:
         """Return None if the tables show that Orbit lacks what is wanted."""

@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, Self, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Self, TypedDict, Unpack, cast
 
 from asgiref.sync import sync_to_async
 
@@ -19,8 +19,7 @@ from orbit_sdk.errors import ApiError
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl, Progress
 from orbit_sdk.tasks.reading import TaskReader
-
-T = TypeVar("T")
+lazy from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 
 
 class ResultBackend(SendsToOrbit):
@@ -134,14 +133,13 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
             backend.get_unrefreshed_result(self.id)
         if not backend.uses_outbox:
             return DirectControl(backend.client, self.metadata.get("task_id") or self.id, self.metadata.get("call"))
-        from orbit_sdk.contrib.django.outbox.controls import OutboxControl  # its models need the app registry
 
         return OutboxControl(self.id, lambda: backend.client, destination_of(backend.alias))
 
     def _reader(self) -> TaskReader:
         return self._backend().reader
 
-    async def _in_thread(self, function: Callable[[], T]) -> T:
+    async def _in_thread[T](self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()  # in the thread that has the request's database connection
 
     def _backend(self) -> ResultBackend:

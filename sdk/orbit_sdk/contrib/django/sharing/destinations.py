@@ -2,7 +2,7 @@
 
 Aliases whose OPTIONS name the same server and namespace have the same destination: the first of those aliases.
 
-The layers below `backend/__init__.py` may not import it, so this module also gives them the project's backends, as
+The layers below `backend` may not import it, so this module also gives them the project's backends, as
 `SendsToOrbit`.
 """
 
@@ -27,10 +27,7 @@ DEVELOPMENT = ":development"
 
 
 class SendsToOrbit(ABC):
-    """The settings of a `TASKS` alias and its connection to Orbit. `OrbitBackend` implements and documents it.
-
-    It says nothing about tasks or results, so that a project without a tasks library can use the outbox.
-    """
+    """The settings of a `TASKS` alias and its connection to Orbit. `OrbitBackend` implements and documents it."""
 
     alias: str
     queues: set[str]
@@ -73,6 +70,11 @@ def main_backend() -> SendsToOrbit | None:
     return next(iter(backends.values()), None)
 
 
+def backend_of(destination: str) -> SendsToOrbit | None:
+    alias = alias_in(destination)
+    return main_backend() if alias == MAIN else orbit_backends().get(alias)
+
+
 def destination_of(alias: str | None) -> str:
     """None means the main alias."""
     if alias is None:
@@ -105,14 +107,13 @@ def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOr
 
 def policy_of(destination: str) -> Policy | None:
     """Return the destination's policy, from its POLICY option or else its credentials. Makes no request."""
-    backends, alias = orbit_backends(), alias_in(destination)
-    backend = next(iter(backends.values()), None) if alias == MAIN else backends.get(alias)
+    backend = backend_of(destination)
     return None if backend is None else backend.known_policy()
 
 
 def main_policy() -> Policy | None:
     """Return the main alias's policy. Unlike `policy_of`, it prefers the credentials to POLICY. Makes no request."""
-    main = next(iter(orbit_backends().values()), None)
+    main = main_backend()
     if main is None:
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy
     with suppress(ConfigError):  # A web process does not need credentials.
@@ -125,8 +126,8 @@ def main_policy() -> Policy | None:
 def policy_in_settings() -> Policy | None:
     """Return the main backend's POLICY option, for a test's in-memory Orbit. This reads no credentials file."""
     if not apps.is_installed("orbit_sdk.contrib.django"):
-        return None  # The project may have no tasks library, and use the name TASKS for something else.
-    main = next(iter(orbit_backends().values()), None)
+        return None  # The project may use the name TASKS for something else.
+    main = main_backend()
     return main.policy if main is not None and main.options.get("POLICY") else None
 
 

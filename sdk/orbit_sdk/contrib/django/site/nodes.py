@@ -18,7 +18,7 @@ from orbit_sdk.contrib.django.server.connection import find_credentials
 from orbit_sdk.contrib.django.server.discovery import node_urls
 from orbit_sdk.contrib.django.server.login_keys import login_keys
 from orbit_sdk.contrib.django.server.options import node_options
-from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
+from orbit_sdk.contrib.django.sharing.destinations import main_backend, orbit_backends
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
 
@@ -64,14 +64,11 @@ def send(alias: str | None, login: Login, request: Request, headers: dict[str, s
 
 
 def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
-    backends = orbit_backends()
+    backend = main_backend() if alias is None else orbit_backends().get(alias)
     try:
-        if alias is not None and alias not in backends:
+        if alias is not None and backend is None:
             raise ConfigError(f"the URLconf names the backend {alias!r}, which is not an OrbitBackend in TASKS")
-        options = {}
-        if backends:
-            main_alias = next(iter(backends))
-            options = backends[alias or main_alias].options
+        options = {} if backend is None else backend.options
         node = node_options(options)
         nodes = [find_credentials(options)] if node is None else [node.credentials(url) for url in node_urls(node)]
         return nodes, login_keys(options)

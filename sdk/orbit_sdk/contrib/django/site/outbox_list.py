@@ -20,7 +20,6 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Any
 
-from django.conf import settings
 from django.contrib.admin import ChoicesFieldListFilter
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IncorrectLookupParameters
@@ -29,7 +28,6 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import F, Max, Min, Q, QuerySet
 from django.http import HttpRequest
-from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.translation import gettext
 
@@ -41,6 +39,7 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 lazy from orbit_sdk.contract.outbox.statements import by_index
 lazy from orbit_sdk.contrib.django.outbox import entries as outbox
+lazy from orbit_sdk.contrib.django.results.building import project_time
 lazy from orbit_sdk.contrib.django.results.stored_tasks import orbit_tables
 
 PART_SIZE = 5_000
@@ -285,9 +284,7 @@ def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
 
 def _by_time(task_id: str) -> list[OutboxEntry]:
     """An entry is usually sent soon after it becomes due, so read backwards by due time from the task's creation."""
-    latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
-    if not settings.USE_TZ:
-        latest = timezone.make_naive(latest)
+    latest = project_time(datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW)
     connection = connections[outbox.database()]
     # Without an index hint, MariaDB can read all sent entries from the newest one back to `latest`.
     table = by_index(connection, "orbit_outbox_due")

@@ -17,7 +17,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.results.stored_tasks import Row, StoredTasks, orbit_tables
 from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
-from orbit_sdk.contrib.django.sharing.destinations import alias_in, orbit_backends
+from orbit_sdk.contrib.django.sharing.destinations import alias_in, backend_of
 from orbit_sdk.encoding.wire import get, query_of
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound
 from orbit_sdk.models.tasks import TaskSummary
@@ -39,9 +39,7 @@ class TaskStatus:
 
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
     """This can raise OrbitError after it has yielded some statuses."""
-    backends = orbit_backends()
-    alias = alias_in(destination)
-    backend = backends.get(alias) if alias else next(iter(backends.values()), None)
+    alias, backend = alias_in(destination), backend_of(destination)
     if alias and backend is None:
         raise ConfigError(f"{alias!r} is not an OrbitBackend in TASKS")
     # The in-memory Orbit of tests has no tables.

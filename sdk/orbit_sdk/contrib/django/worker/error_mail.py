@@ -7,7 +7,7 @@ mail handler on the tasks' logger itself, none is muted.
 
 import logging
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -24,25 +24,20 @@ _LOGGERS = ("django.tasks", BACKPORT)
 _muted_handlers: ContextVar[tuple[logging.Handler, ...]] = ContextVar("orbit_muted_mail_handlers", default=())
 
 
-def without_error_mail(backend: BaseTaskBackend, result: OrbitTaskResult) -> AbstractContextManager[None]:
+def without_error_mail(backend: BaseTaskBackend, result: OrbitTaskResult) -> AbstractContextManager[object]:
     if result.status != TaskResultStatus.FAILED or not isinstance(backend, SendsToOrbit):
         return nullcontext()
     # Django's status is FAILED after any failed attempt. Orbit's state is FAILED only if no retry follows.
     return _muted(is_final=result.metadata.get("orbit_state") == TaskState.FAILED)
 
 
-@contextmanager
-def _muted(*, is_final: bool) -> Iterator[None]:
+def _muted(*, is_final: bool) -> AbstractContextManager[object]:
     candidates = _default_handlers() if is_final else _inherited_handlers()
     handlers = tuple(handler for handler in candidates if isinstance(handler, AdminEmailHandler))
     for handler in handlers:
         # Filters for one handler are equal, so `addFilter` adds only the first.
         handler.addFilter(_MayMail(handler))
-    token = _muted_handlers.set(handlers)
-    try:
-        yield
-    finally:
-        _muted_handlers.reset(token)
+    return _muted_handlers.set(handlers)
 
 
 def _default_handlers() -> list[logging.Handler]:

@@ -114,7 +114,7 @@ class _FinishedControl:
         raise FailedPrecondition(code="FAILED_PRECONDITION", status=409, message="the task has already ended")
 
 
-def enqueue(
+def run_call(
     backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
     """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
@@ -123,13 +123,13 @@ def enqueue(
     key = workflow_calls.next_key(task.module_path, (args, kwargs))
     with workflow_calls.unkeyed():
         if results is None or key is None:
-            return _run_call(backend, task, args, kwargs)
+            return _run_new_call(backend, task, args, kwargs)
         if key not in results:
-            results[key] = _run_call(backend, task, args, kwargs)
+            results[key] = _run_new_call(backend, task, args, kwargs)
         return results[key]
 
 
-def _run_call(
+def _run_new_call(
     backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
@@ -229,11 +229,8 @@ class _ImmediateOrbit(SimulatedOrbit):
         if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
             self.store.finish(task, _too_many_steps())
             return
-        reset_token = _workflow_results.set(self._workflow_results)
-        try:
+        with _workflow_results.set(self._workflow_results):
             super()._run(task, handler)
-        finally:
-            _workflow_results.reset(reset_token)
         if self._interrupt is not None:
             raise self._interrupt
 

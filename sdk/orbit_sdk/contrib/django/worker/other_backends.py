@@ -14,6 +14,7 @@ from orbit_sdk.contrib.django.defining.payloads import Call, encoded, restore_ar
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.worker.internals.django import check_django, convert_return_values
 from orbit_sdk.worker.outcomes import Fail
+lazy from orbit_sdk.contrib.django.worker.immediate import run_call  # It loads the simulation.
 
 _immediate_task: ContextVar[DjangoTask | None] = ContextVar("orbit_immediate_task", default=None)
 
@@ -32,14 +33,8 @@ def patch_test_backends() -> None:
 def _enqueue_immediately(
     self: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> TaskResult:
-    # Imported on first use, so that only projects which use this backend load the simulation.
-    from orbit_sdk.contrib.django.worker import immediate
-
-    token = _immediate_task.set(task)
-    try:
-        return immediate.enqueue(self, task, args, kwargs)
-    finally:
-        _immediate_task.reset(token)
+    with _immediate_task.set(task):
+        return run_call(self, task, args, kwargs)
 
 
 def _converted(normalize: Callable[[object], object], value: object) -> object:

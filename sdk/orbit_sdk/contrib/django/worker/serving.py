@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
@@ -43,7 +43,6 @@ from orbit_sdk.worker.supervision.health import Health
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 CONNECT_SECONDS = 2.0  # between two tries to reach Orbit at the start
-T = TypeVar("T")
 
 SEND_SECONDS = 2.0
 # A relay postpones an entry that it cannot send. This is how far ahead `send` waits for such entries, and how long
@@ -174,7 +173,7 @@ class ProjectService:
         self._once_reachable(self._follow_ups().failures.watch, wait_seconds)
         release_pooled_connections()
 
-    def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:
+    def _once_reachable[T](self, call: Callable[[], T], wait_seconds: float) -> T:
         has_warned = False
         gives_up_at = time.monotonic() + wait_seconds
         while True:

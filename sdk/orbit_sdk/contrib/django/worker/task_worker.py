@@ -5,7 +5,7 @@ import sys
 import threading
 from contextlib import AbstractContextManager
 from inspect import Signature
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Protocol
 
 from django.apps import apps
 from django.utils.module_loading import autodiscover_modules, import_string
@@ -26,11 +26,9 @@ from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
 lazy from orbit_sdk.client.blocking import OrbitClient
-lazy from orbit_sdk.contrib.django.server.discovery import node_finder
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.models import OutboxEntry
-    from orbit_sdk.worker.worker import ExtensibleWorker, Worker
+lazy from orbit_sdk.contrib.django.models import OutboxEntry
+lazy from orbit_sdk.contrib.django.outbox import entries
+lazy from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _failed_imports: set[str] = set()
@@ -106,22 +104,6 @@ def register(handlers: Handlers, alias: str) -> None:
         register_task(handlers, task, alias)
 
 
-def task_worker(alias: str = "default", **options: Any) -> Worker:
-    """Return a worker for the Django tasks and queues of a backend, with the options of `Worker`.
-
-    It does not send the outbox. Raises ConfigError.
-    """
-    from orbit_sdk.worker.worker import Worker  # The system checks import this module, and need no worker.
-
-    backend = orbit_backend(alias)
-    queues = backend.queues or {task.queue_name for task in discover(alias).values()}
-    options.setdefault("late_results", backend.options.get("LATE_RESULTS", True))
-    worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
-    worker.find_nodes = node_finder(backend.options)
-    register(worker.handlers, alias)
-    return worker
-
-
 def project_task(row: rows.Task) -> DjangoTask | None:
     """Any client can submit any handler name, so a module is imported only if the project's own outbox names it."""
     task = loaded_task(row.handler)
@@ -145,8 +127,6 @@ def outbox_entry(row: rows.Task) -> OutboxEntry | None:
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None
-    # This import needs Orbit's app in INSTALLED_APPS, and `task_worker()` must work without it.
-    from orbit_sdk.contrib.django.outbox import entries
 
     entry = entries.find(call.reference)
     if entry is None or decode(entry.request)["handler"] != row.handler:

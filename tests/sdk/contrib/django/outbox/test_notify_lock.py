@@ -8,6 +8,7 @@ from django.db import connections
 from django.db.utils import ConnectionHandler
 
 from orbit_sdk.contract import notifications
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from tests.sdk.fake_api import a_task
@@ -53,7 +54,7 @@ def test_a_task_is_enqueued_while_the_lock_is_held(project, caplog):
     project.connection.execute("SET lock_timeout = '1h'")
 
     for _ in range(2):
-        entries.add(entries.new_key(), a_task(), using="locked")
+        entries.add(new_outbox_key(), a_task(), using="locked")
 
     assert OutboxEntry.objects.using("locked").count() == 2
     assert caplog.text.count("lock timeout") == 1

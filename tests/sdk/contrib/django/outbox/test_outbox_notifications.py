@@ -15,6 +15,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from orbit_sdk.contract import notifications
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
@@ -108,7 +109,7 @@ def channels_of(session):
 
 
 def add(alias):
-    return entries.add(entries.new_key(), a_task(), backend=alias)
+    return entries.add(new_outbox_key(), a_task(), backend=alias)
 
 
 def send(alias):

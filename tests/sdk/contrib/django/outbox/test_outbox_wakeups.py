@@ -17,6 +17,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches, wakeups
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.relay.listening import Announcements
 from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.running.background import in_background
@@ -175,7 +176,7 @@ def test_a_test_case_captures_only_its_own_callbacks(django_capture_on_commit_ca
 
 @with_commits
 def test_a_second_relay_takes_over_the_socket(alias: str, listener: socket.socket) -> None:
-    with closing(wakeups.WakeUps("default", alias)) as second:
+    with closing(Announcements("default", alias)) as second:
         listener.close()
         second.wait(0, threading.Event())
 

@@ -17,6 +17,7 @@ from django.db import DatabaseError, connections, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone
 
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -107,7 +108,6 @@ class CostChecks(unittest.TestCase):
     def run_task(self, function: Any, count: int = 1) -> tuple[Any, ...]:
         """Enqueue and run the function, and return what its last result must say about the enqueue."""
         from orbit_sdk.contrib.django import task
-        from orbit_sdk.contrib.django.outbox import entries as outbox
         from orbit_sdk.contrib.django.relay import Relay
         from orbit_sdk.contrib.django.worker.execution import register_task
 
@@ -115,7 +115,7 @@ class CostChecks(unittest.TestCase):
         register_task(handlers, defined, "default")
         options = {"queue_name": "other", "run_after": timezone.now() - timedelta(hours=1), "retry": 3, "priority": 7}
         for _ in range(count):
-            enqueued = defined.using(**options, key=f"own-{outbox.new_key()}", resource_key="account").enqueue()
+            enqueued = defined.using(**options, key=f"own-{new_outbox_key()}", resource_key="account").enqueue()
         Relay(self.orbit).run_once()
         for counted in (opened, queries, seen):
             counted.clear()

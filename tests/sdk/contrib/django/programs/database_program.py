@@ -22,6 +22,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from orbit_sdk import App, Config, Debounce, SubmitTask
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.testing import orbit_in_memory
 
 ALIAS = "outbox"
@@ -121,7 +122,7 @@ class OutboxChecks(unittest.TestCase):
 
     def test_a_generated_key_costs_one_statement(self) -> None:
         with CaptureQueriesContext(connections[ALIAS]) as statements:
-            self.outbox.add(self.outbox.new_key(), task(), is_new=True)
+            self.outbox.add(new_outbox_key(), task(), is_new=True)
         self.assertEqual(len(statements), 1)
 
     def test_many_calls_are_written_whatever_their_total_size(self) -> None:

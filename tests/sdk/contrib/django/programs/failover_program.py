@@ -24,6 +24,7 @@ from django.core.management import CommandError, call_command
 from django.db import Error, connection, connections, transaction
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.sharing.pooling import job_connection, release_connections
 from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
@@ -147,7 +148,7 @@ class FailoverChecks(unittest.TestCase):
         from orbit_sdk.contrib.django.outbox import entries
 
         with transaction.atomic("direct"):
-            entry = entries.submit(entries.new_key(), SubmitTask("work", "h", 1), using="direct")
+            entry = entries.submit(new_outbox_key(), SubmitTask("work", "h", 1), using="direct")
         return type(entry).objects.using("direct").filter(pk=entry.pk, state="SENT").exists
 
     def start_relay(self) -> None:

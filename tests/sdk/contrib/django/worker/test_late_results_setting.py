@@ -5,7 +5,6 @@ import pytest
 from orbit_sdk import App, Config, ConfigError, Credentials, OrbitClient, Worker
 from orbit_sdk.contrib.django import OrbitBackend
 from orbit_sdk.contrib.django.worker.serving import ProjectService
-from orbit_sdk.contrib.django.worker.task_worker import task_worker
 from tests.sdk.fake_node import QUEUE, running_node
 from tests.support.sdk.backend import BACKEND
 
@@ -26,13 +25,13 @@ def test_workers_of_an_app_and_of_a_backend_announce_it(is_on, settings, monkeyp
             service = ProjectService("default", warn=lambda message: None)
             with service.client:
                 of_command = service.create_worker([])
-            for worker in (app.worker(), task_worker(), of_command):
+            for worker in (app.worker(), of_command):
                 worker.background.clear()  # The scripted node has no HTTP API.
                 worker.handler("charge")(charge)
                 with worker:
                     node.wait(lambda worker=worker: worker.connected)
 
-    assert [hello.late_results for hello in node.hellos] == [is_on] * 3
+    assert [hello.late_results for hello in node.hellos] == [is_on] * 2
 
 
 def test_text_is_not_taken_for_true():

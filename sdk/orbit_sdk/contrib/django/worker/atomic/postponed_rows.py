@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from itertools import batched
 from typing import Any
 
 from django.db import Error as DatabaseError
@@ -107,7 +108,7 @@ class _CallbackRows:
             controls.cancels_stored.disconnect(self._note_cancels, self._connection)
 
     def postpone(self) -> None:
-        for entries in self._entries(self._digests):
+        for entries in self._entries():
             self._destinations.update(entries.values_list("destination", flat=True))
         self.make_due_in(POSTPONE_SECONDS)
 
@@ -122,16 +123,16 @@ class _CallbackRows:
         moment = timezone.now() + timedelta(seconds=seconds)
         # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
         lead = F("created_at") - F("next_attempt_at")
-        for entries in self._entries(self._digests):
+        for entries in self._entries():
             # `created_at` must come last: MySQL assigns from left to right, and `lead` needs the old value.
             entries.update(next_attempt_at=Value(moment) - lead, created_at=moment)
         commands = OutboxCommand.objects.using(self._alias).filter(pk__in=self._command_ids, attempts=0)
         commands.update(next_attempt_at=moment, created_at=moment)
 
-    def _entries(self, digests: list[str]) -> Iterator[QuerySet[OutboxEntry]]:
+    def _entries(self) -> Iterator[QuerySet[OutboxEntry]]:
         untried = OutboxEntry.objects.using(self._alias).filter(attempts=0, task_id="")
-        for first in range(0, len(digests), KEYS_PER_QUERY):
-            yield untried.filter(key_digest__in=digests[first : first + KEYS_PER_QUERY])
+        for digests in batched(self._digests, KEYS_PER_QUERY, strict=False):
+            yield untried.filter(key_digest__in=digests)
 
     def _note_command(self, instance: OutboxCommand, using: str, **signal_arguments: object) -> None:
         if connections[using] is self._connection:  # Other threads send the signal too.

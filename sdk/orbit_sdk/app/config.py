@@ -107,7 +107,8 @@ class Config:
             checked_name(self.schedule_source, "Config.schedule_source")
         if not isinstance(self.middleware, list | tuple):  # Its items are imported when a worker starts.
             raise ConfigError(f"Config.middleware must be a list, not {self.middleware!r}")
-        _check_mapping(self.queues, "Config.queues")
+        if not isinstance(self.queues, Mapping):
+            raise ConfigError("Config.queues must be a dict that maps queue names to QueueConfig objects")
         for name, queue in self.queues.items():
             checked_name(name, "a queue's name")
             if not isinstance(queue, QueueConfig):
@@ -144,8 +145,3 @@ def _check_boolean(value: object, what: str) -> None:
     """Refuse text such as "false" from an environment variable, which Python would treat as true."""
     if isinstance(value, str) and value and value.strip().lower() not in ("1", "true", "yes", "on"):
         raise ConfigError(f"{what} must be True or False, not the string {value!r}")
-
-
-def _check_mapping(value: object, what: str) -> None:
-    if not isinstance(value, Mapping):
-        raise ConfigError(f"{what} must be a dict that maps queue names to QueueConfig objects")

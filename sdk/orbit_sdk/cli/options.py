@@ -54,6 +54,10 @@ Children = Annotated[
     ),
 ]
 TagFilter = Annotated[list[str] | None, Option("--tag", help="Only tasks with this tag.")]
+HandlerFilter = Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")]
+Yes = Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")]
+Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
+Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 Limit = Annotated[int, Option(min=1, max=200)]
 Cursor = Annotated[str | None, Option(help="Cursor from the previous page.")]
 NewPriority = Annotated[int | None, Option(help="New priority (default: unchanged).")]

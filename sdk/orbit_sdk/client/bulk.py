@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -22,11 +21,7 @@ _REVISION = re.compile("[1-9][0-9]{0,18}")
 
 
 def cancel_all_pages(document: Mapping[str, Any]) -> Script[CancelResult]:
-    pages: list[CancelResult] = []
-    cursor = None
-    while not pages or cursor is not None:
-        page, cursor = yield post("/v1/tasks:cancel", without_none({**document, "cursor": cursor}), _read_cancel_page)
-        pages.append(page)
+    pages = yield from _all_pages("/v1/tasks:cancel", document, CancelResult)
     return CancelResult(
         matched=sum(page.matched for page in pages),
         canceled=sum(page.canceled for page in pages),
@@ -38,9 +33,23 @@ def cancel_all_pages(document: Mapping[str, Any]) -> Script[CancelResult]:
     )
 
 
-def _read_cancel_page(answer: Answer) -> tuple[CancelResult, str | None]:
+def run_all_pages(document: Mapping[str, Any]) -> Script[RunNowResult]:
+    pages = yield from _all_pages("/v1/tasks:run-now", document, RunNowResult)
+    return RunNowResult(sum(page.matched for page in pages), sum(page.made_due for page in pages), pages[0].as_of)
+
+
+def _all_pages[T](path: str, document: Mapping[str, Any], kind: type[T]) -> Script[list[T]]:
+    pages: list[T] = []
+    cursor = None
+    while not pages or cursor is not None:
+        page, cursor = yield post(path, without_none({**document, "cursor": cursor}), partial(_read_page, kind))
+        pages.append(page)
+    return pages
+
+
+def _read_page[T](kind: type[T], answer: Answer) -> tuple[T, str | None]:
     try:
-        page = read(CancelResult, answer.data, "data")
+        page = read(kind, answer.data, "data")
     except TypeMismatch as error:
         raise UnverifiableResponse(str(error)) from None
     return page, answer.member("next_cursor", str | None)
@@ -84,17 +93,3 @@ def _read_result(sent: Sequence[str], answer: Answer) -> ReconcileResult:
     if not handled or handled != sorted(sent[: len(handled)]):
         raise UnverifiableResponse("the results do not belong to the tasks that were sent")
     return ReconcileResult(resolved, skipped)
-
-
-def run_all_pages(document: Mapping[str, Any]) -> Script[RunNowResult]:
-    pages: list[RunNowResult] = []
-    cursor = None
-    while not pages or cursor is not None:
-        page, cursor = yield post("/v1/tasks:run-now", without_none({**document, "cursor": cursor}), _read_run_now_page)
-        pages.append(page)
-    return RunNowResult(sum(page.matched for page in pages), sum(page.made_due for page in pages), pages[0].as_of)
-
-
-def _read_run_now_page(answer: Answer) -> tuple[RunNowResult, str | None]:
-    page = RunNowResult(answer.member("matched", int), answer.member("made_due", int), answer.member("as_of", datetime))
-    return page, answer.member("next_cursor", str | None)

@@ -1,7 +1,6 @@
 """Warns about a task that keeps its worker slot while it waits for another task."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 
 _WARNING = (
@@ -30,13 +29,3 @@ def warn_if_in_task(timeout: float | None) -> None:
     this_wait = object()
     if _first_waits.setdefault(task_name, this_wait) is this_wait:  # This is atomic, so concurrent attempts warn once.
         warn(_WARNING, task_name)
-
-
-@contextmanager
-def without_warning() -> Iterator[None]:
-    """Treat the block as outside any task, so that a short wait of the SDK's own causes no warning."""
-    reset_token = _running.set(None)
-    try:
-        yield
-    finally:
-        _running.reset(reset_token)

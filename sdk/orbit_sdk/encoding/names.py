@@ -20,7 +20,6 @@ from orbit_sdk.errors import ConfigError
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)
 
-_REFERENCE = re.compile(r"[0-9a-f]{32}")
 _OUTBOX_CALL_MEMBERS = {"id", "args", "kwargs", "priority"}
 
 
@@ -87,4 +86,4 @@ def result_id_field(payload: Any) -> dict[str, str]:
     if not isinstance(payload, dict) or payload.keys() - {"typed"} != _OUTBOX_CALL_MEMBERS:
         return {}
     result_id = payload["id"]
-    return {"result_id": result_id} if isinstance(result_id, str) and _REFERENCE.fullmatch(result_id) else {}
+    return {"result_id": result_id} if is_id(result_id) else {}

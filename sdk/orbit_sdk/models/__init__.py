@@ -20,33 +20,7 @@ lazy from orbit_sdk.models.tasks import (
     Waiting,
 )
 
-__all__ = [
-    "Accepted",
-    "Attempt",
-    "AttemptLog",
-    "BatchItem",
-    "BatchItemResult",
-    "BatchResult",
-    "Debounce",
-    "Event",
-    "EventPage",
-    "Firing",
-    "LateReport",
-    "Operation",
-    "Plan",
-    "PlanSync",
-    "PlanVersion",
-    "Queue",
-    "QueueKey",
-    "QueueStats",
-    "Receipt",
-    "Reconciliation",
-    "RetryPolicy",
-    "StartRate",
-    "Step",
-    "SubmitTask",
-    "Task",
-    "TaskError",
-    "TaskSummary",
-    "Waiting",
-]
+__all__ = ["Accepted", "Attempt", "AttemptLog", "BatchItem", "BatchItemResult", "BatchResult", "Debounce", "Event"]
+__all__ += ["EventPage", "Firing", "LateReport", "Operation", "Plan", "PlanSync", "PlanVersion", "Queue", "QueueKey"]
+__all__ += ["QueueStats", "Receipt", "Reconciliation", "RetryPolicy", "StartRate", "Step", "SubmitTask", "Task"]
+__all__ += ["TaskError", "TaskSummary", "Waiting"]

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
 from orbit_sdk.contract.idempotency_keys import OPTIONS, is_call, new_direct_key, new_outbox_key
@@ -23,9 +23,7 @@ from orbit_sdk.tasks.parameters import Parameters
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.client.queue_names import look_up_queue
 lazy from orbit_sdk.models.batches import BatchItem
-
-if TYPE_CHECKING:
-    from orbit_sdk.worker.handling.context import Context
+lazy from orbit_sdk.worker.handling.context import Context
 
 Calls = Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
 _ITEM_BYTES = 4096  # more than an item needs besides its payload

@@ -1,7 +1,6 @@
 """Runs the function of a Django task or an App task as one of the worker's handlers."""
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.databases.guard import waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
@@ -261,7 +261,7 @@ def _awaited(answer: object, ctx: Context) -> object:
     async def wait() -> object:
         return await answer
 
-    run = lasting_loop.run_with_django if _is_django_set_up() else lasting_loop.run
+    run = lasting_loop.run_with_django if is_in_a_django_project() else lasting_loop.run
     return run(wait, ctx.task)
 
 
@@ -276,7 +276,7 @@ class _ProcessHandler:
         return self.function(ctx, payload)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _in_child, (self.load, _is_django_set_up())
+        return _in_child, (self.load, is_in_a_django_project())
 
 
 def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> PreparedCall:
@@ -285,14 +285,9 @@ def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> Prepar
 
 def _load_in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> HandlerFunction:
     try:
-        if needs_django and not _is_django_set_up():
+        if needs_django and not is_in_a_django_project():
             load_django_project()
         return load()
     except Exception as error:
         reason = f"the task cannot be loaded in its process: {type(error).__name__}: {error}"
         raise Fail("HANDLER_NOT_LOADED", reason, retryable=True) from error
-
-
-def _is_django_set_up() -> bool:
-    module = sys.modules.get("django.apps")
-    return module is not None and bool(module.apps.ready)

@@ -103,7 +103,7 @@ def test_the_command_resolves_only_what_was_confirmed(node, orbit, queue: str, m
 def undecided(monkeypatch) -> InMemoryOrbit:
     """The command's Orbit, with one task whose reconcile function has no answer yet."""
     memory = InMemoryOrbit(queues=["q"])
-    monkeypatch.setattr(type(unknown.session), "client", property(lambda session: memory))
+    monkeypatch.setattr(type(unknown.invocation), "client", property(lambda invocation: memory))
     worker = Worker.from_credentials(memory.credentials, queues=["q"])
     worker.handler("shop.charge", reconcile=lambda ctx, order: None)(time_out)
     memory.submit_task("k", SubmitTask("q", "shop.charge", 7))

@@ -10,7 +10,16 @@ from typing import Annotated, Any
 from typer import BadParameter, Exit, Option, confirm
 
 from orbit_sdk.cli.invocation import ExitCode, invocation
-from orbit_sdk.cli.options import Children, FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
+from orbit_sdk.cli.options import (
+    Children,
+    FairnessKeyFilter,
+    HandlerFilter,
+    Queue,
+    TagFilter,
+    Yes,
+    normalized_id,
+    one_tag,
+)
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
 from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.models.run_now import RunNowResult
@@ -31,7 +40,7 @@ def cancel_all(
             help="SCHEDULED, READY, RESERVED or RUNNING. Can be repeated.",
         ),
     ] = None,
-    handler: Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")] = None,
+    handler: HandlerFilter = None,
     priority: Annotated[int | None, Option(help="Only tasks with this priority.")] = None,
     resource_key: Annotated[str | None, Option(help="Only tasks with this resource key.")] = None,
     fairness_key: FairnessKeyFilter = None,
@@ -43,7 +52,7 @@ def cancel_all(
     children: Children = None,
     reason: Annotated[str | None, Option(help="Reason to record in the audit log.")] = None,
     dry_run: Annotated[bool, Option("--dry-run", help="Count the matching tasks and cancel nothing.")] = False,
-    yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Cancel all unfinished tasks that match a filter; running ones are asked to stop."""
     filters: dict[str, Any] = {
@@ -68,9 +77,9 @@ def cancel_all(
         for effect in _other_effects(state, children=children is not False, has_parent=parent is not None):
             invocation.warn(effect)
         if dry_run:
-            invocation.show(f"{_tasks(preview.matched)} would be canceled", data=_as_json(preview))
+            invocation.show(f"{task_count(preview.matched)} would be canceled", data=_as_json(preview))
             return
-        if not confirm(f"Cancel {_tasks(preview.matched)}?", err=True):
+        if not confirm(f"Cancel {task_count(preview.matched)}?", err=True):
             invocation.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
         # The user confirmed only the tasks that were counted, so leave out those accepted since.
@@ -121,7 +130,7 @@ def _time(text: str | None, option: str) -> datetime | None:
     return moment
 
 
-def _tasks(count: int) -> str:
+def task_count(count: int) -> str:
     return "1 task" if count == 1 else f"{count} tasks"
 
 
@@ -133,7 +142,7 @@ def _summary(result: CancelResult) -> str:
     }
     counts = [f"{result.canceled} canceled", *(f"{count} {label}" for label, count in others.items() if count)]
     descendants = f"; descendants canceled: {result.children_canceled}" if result.children_canceled else ""
-    return f"{_tasks(result.matched)} matched: {', '.join(counts)}{descendants}"
+    return f"{task_count(result.matched)} matched: {', '.join(counts)}{descendants}"
 
 
 def _as_json(result: CancelResult) -> dict[str, Any]:
@@ -149,10 +158,10 @@ def run_all_now(
     delayed: Annotated[bool, Option("--delayed", help="Include tasks that wait for their first attempt.")] = False,
     reason: Annotated[str | None, Option(help="Reason to record in the audit log.")] = None,
     dry_run: Annotated[bool, Option("--dry-run", help="Count the matching tasks and change nothing.")] = False,
-    yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Make all retrying tasks that match a filter due now."""
-    if not (yes or dry_run or sys.stdin.isatty()):
+    if not (yes or dry_run or _can_ask()):
         raise BadParameter("pass --yes to run the tasks without confirmation, or --dry-run to count them")
     run = partial(
         invocation.client.run_tasks_now,
@@ -166,7 +175,7 @@ def run_all_now(
     )
     with invocation.spinner("counting"):
         counted = run(dry_run=True)
-    tasks = "1 task" if counted.matched == 1 else f"{counted.matched} tasks"
+    tasks = task_count(counted.matched)
     if not (counted.matched or delayed):
         invocation.warn("no task waits for a retry; --delayed includes tasks that wait for their first attempt")
     if dry_run:

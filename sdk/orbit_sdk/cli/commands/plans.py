@@ -12,7 +12,7 @@ from typer import Argument, BadParameter, Option, Typer
 
 from orbit_sdk.cli.documents import read_plan_file
 from orbit_sdk.cli.invocation import cell_text, invocation
-from orbit_sdk.cli.options import Cursor, Key, Limit, normalized_id
+from orbit_sdk.cli.options import Cursor, Key, Limit, Revision, normalized_id
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.models.plans import Plan
 
@@ -106,7 +106,7 @@ def versions(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
 def activate(
     plan_id: PlanId,
     version: Annotated[int, Argument(min=1)],
-    revision: Annotated[str | None, Option(help="Expected revision (default: the current one).")] = None,
+    revision: Revision = None,
 ) -> None:
     """Activate a version."""
     expected_revision = revision or invocation.client.get_plan(plan_id).revision

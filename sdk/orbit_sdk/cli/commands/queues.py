@@ -223,6 +223,7 @@ def delete(queue: QueueName) -> None:
     invocation.show(f"{deleted.name} ({deleted.queue_id}) is deleted")
 
 
+@app.command()
 def keys(queue: QueueName, limit: Limit = 50, cursor: Cursor = None) -> None:
     """List one page of the fairness keys that have settings, a hold, or waiting or running tasks."""
     defaults = invocation.client.get_queue(queue)
@@ -230,9 +231,7 @@ def keys(queue: QueueName, limit: Limit = 50, cursor: Cursor = None) -> None:
     invocation.show_page(_HEADERS, (_key_row(key, defaults) for key in page))
 
 
-app.command()(keys)
-
-
+@app.command("set-key")
 def set_key(
     queue: QueueName,
     key: KeyName,
@@ -260,9 +259,7 @@ def set_key(
     invocation.show_table(_HEADERS, [_key_row(_change(queue, key, **changes), defaults)])
 
 
-app.command("set-key")(set_key)
-
-
+@app.command("pause-key")
 def pause_key(queue: QueueName, key: KeyName) -> None:
     """Stop starting the tasks of a fairness key. The queue still accepts new ones."""
     paused_key = _change(queue, key, paused=True)
@@ -273,15 +270,10 @@ def pause_key(queue: QueueName, key: KeyName) -> None:
         )
 
 
-app.command("pause-key")(pause_key)
-
-
+@app.command("resume-key")
 def resume_key(queue: QueueName, key: KeyName) -> None:
     """Resume a paused fairness key."""
     invocation.show(f"{cell_text(_change(queue, key, paused=False).key)} is resumed")
-
-
-app.command("resume-key")(resume_key)
 
 
 def hold_note(held: Queue | QueueKey) -> str:

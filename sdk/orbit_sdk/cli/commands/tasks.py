@@ -19,12 +19,15 @@ from orbit_sdk.cli.options import (
     Limit,
     NewPriority,
     Queue,
+    Reason,
+    Revision,
     TagFilter,
     checked_wait,
     normalized_id,
     one_tag,
 )
 from orbit_sdk.contract.celery_calls import shown_payload
+from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting, describe_wait
@@ -34,11 +37,8 @@ from orbit_sdk.tasks.controls import already_signaled, signal_key
 app = Typer(help="Inspect and manage tasks.", no_args_is_help=True)
 
 TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="Orbit's task ID, not Celery's.")]
-Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
-Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 LAST_LINES_SECONDS: Final = 1.0
 NEVER: Final = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a wait without a timeout
-_PAGE_SIZE: Final = 200  # the largest that the API allows
 LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "created")
 
 
@@ -229,22 +229,22 @@ app.command("run-all-now")(run_all_now)
 @app.command()
 def events(task_id: TaskId) -> None:
     """List a task's events."""
-    task_events = list(invocation.client.task_events(task_id, page_size=_PAGE_SIZE))
+    task_events = list(invocation.client.task_events(task_id, page_size=PAGE_LIMIT_MAX))
     rows = []
     for event in task_events:
         data_text = encode_text(event.data) if event.data else ""
         rows.append((event.created_at, event.type, event.state, event.revision, data_text))
     # By default --json prints the last response, which is incomplete if there were several pages.
-    all_pages = {"items": [event.raw for event in task_events]} if len(task_events) > _PAGE_SIZE else None
+    all_pages = {"items": [event.raw for event in task_events]} if len(task_events) > PAGE_LIMIT_MAX else None
     invocation.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
 
 
 @app.command()
 def attempts(task_id: TaskId) -> None:
     """List the attempts of a task, with the error that each one reported."""
-    task_attempts = list(invocation.client.task_attempts(task_id, page_size=_PAGE_SIZE))
+    task_attempts = list(invocation.client.task_attempts(task_id, page_size=PAGE_LIMIT_MAX))
     # By default --json prints the last response, which is incomplete if there were several pages.
-    all_pages = {"items": [attempt.raw for attempt in task_attempts]} if len(task_attempts) > _PAGE_SIZE else None
+    all_pages = {"items": [attempt.raw for attempt in task_attempts]} if len(task_attempts) > PAGE_LIMIT_MAX else None
     timeouts = {} if invocation.json else task_history.timed_out(task_id, task_attempts)
     rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in task_attempts]
     invocation.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
@@ -270,7 +270,7 @@ def tree(task_id: TaskId) -> None:
     """Show a task and its descendants."""
 
     def subtree(task: TaskSummary) -> dict[str, Any]:
-        children = list(invocation.client.list_tasks(parent_task_id=task.task_id, page_size=_PAGE_SIZE))
+        children = list(invocation.client.list_tasks(parent_task_id=task.task_id, page_size=PAGE_LIMIT_MAX))
         return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
     def lines(tree_node: dict[str, Any], depth: int = 0) -> list[str]:

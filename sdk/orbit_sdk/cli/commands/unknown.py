@@ -11,8 +11,9 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option, confirm
 
+from orbit_sdk.cli.commands.bulk import task_count
 from orbit_sdk.cli.invocation import ExitCode, invocation
-from orbit_sdk.cli.options import Queue, TagFilter, normalized_id, one_tag
+from orbit_sdk.cli.options import HandlerFilter, Queue, Reason, TagFilter, Yes, normalized_id, one_tag
 from orbit_sdk.client.bulk import DECISIONS
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
 from orbit_sdk.errors import InvalidArgument, InvalidRequest, OrbitError, PermissionDenied
@@ -20,13 +21,14 @@ from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
 from orbit_sdk.states import Decision
 
 Incident = Annotated[str | None, Option(metavar="ID", help="Only the tasks of this incident.")]
-Handler = Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")]
 
 _HEADERS = ("incident", "handler", "tasks", "cause", "worker", "since", "open steps", "automatic")
 _REJECTED_AT_ONCE = (InvalidArgument, InvalidRequest, PermissionDenied)  # raised before any task is resolved
 
 
-def unknown(incident: Incident = None, handler: Handler = None, queue: Queue = None, tag: TagFilter = None) -> None:
+def unknown(
+    incident: Incident = None, handler: HandlerFilter = None, queue: Queue = None, tag: TagFilter = None
+) -> None:
     """List the UNKNOWN tasks, grouped by incident and handler. With --json, list each task."""
     _show_groups(_matching(incident, handler, queue, one_tag(tag)))
 
@@ -35,10 +37,10 @@ def reconcile_all(
     decision: Annotated[
         Decision, Option(case_sensitive=False, metavar="OUTCOME", help="SUCCEEDED, FAILED or RETRY, for every task.")
     ],
-    reason: Annotated[str, Option(help="Reason to record in the audit log.")],
+    reason: Reason,
     task_ids: Annotated[list[str] | None, Argument(metavar="[ID]...", help="Only these tasks.")] = None,
     incident: Incident = None,
-    handler: Handler = None,
+    handler: HandlerFilter = None,
     queue: Queue = None,
     tag: TagFilter = None,
     all_: Annotated[bool, Option("--all", help="Allow resolving without IDs or a filter.")] = False,
@@ -46,7 +48,7 @@ def reconcile_all(
         bool, Option("--include-automatic", help="Include tasks that Orbit is still resolving automatically.")
     ] = False,
     dry_run: Annotated[bool, Option("--dry-run", help="Show the selection and resolve nothing.")] = False,
-    yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Resolve many UNKNOWN tasks with one decision. Tasks that change meanwhile are skipped."""
     if decision not in DECISIONS:
@@ -132,11 +134,10 @@ def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
         _show_groups(tasks)
     # The server skips a task with an open step if the decision is SUCCEEDED.
     resolvable_count = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
-    count = "1 task" if resolvable_count == 1 else f"{resolvable_count} tasks"
     if decision != Decision.SUCCEEDED:
         retry_caveat = ", or possibly if its cancellation was requested" if decision == Decision.RETRY else ""
         invocation.warn(f"a task is skipped if its worker has since reported success{retry_caveat}")
-    if not confirm(f"Resolve {count} as {decision}?", err=True):
+    if not confirm(f"Resolve {task_count(resolvable_count)} as {decision}?", err=True):
         invocation.warn("nothing was resolved")
         raise Exit(ExitCode.REFUSED)
 

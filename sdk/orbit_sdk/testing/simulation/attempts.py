@@ -13,7 +13,8 @@ from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.testing.simulation.autocommit import imitated_autocommit
-from orbit_sdk.testing.simulation.store import Store, TaskRow, as_json
+from orbit_sdk.testing.simulation.rows import TaskRow, as_json
+from orbit_sdk.testing.simulation.store import Store
 from orbit_sdk.worker.databases.django_connections import borrowed_connections, is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler, RunIn

@@ -17,7 +17,8 @@ from orbit_sdk.contract.child_counts import by_outcome
 from orbit_sdk.contract.idempotency_keys import cause_in
 from orbit_sdk.models.batches import ENQUEUED_HEADER
 from orbit_sdk.states import ENDS, TaskState
-from orbit_sdk.testing.simulation.store import Store, TaskRow
+from orbit_sdk.testing.simulation.rows import TaskRow
+from orbit_sdk.testing.simulation.store import Store
 from orbit_sdk.testing.simulation.submissions import Refused
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 

@@ -10,7 +10,8 @@ from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.states import Policy, TaskState
 from orbit_sdk.testing.simulation.fairness import Key
 from orbit_sdk.testing.simulation.ordering import halts, heads, waits_for_other_run
-from orbit_sdk.testing.simulation.store import QueueRow, Store, TaskRow
+from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow
+from orbit_sdk.testing.simulation.store import Store
 
 _AGED_STEP = timedelta(seconds=30)  # the head start for each level of priority
 

@@ -15,7 +15,8 @@ from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.states import TaskState
 from orbit_sdk.testing.simulation.attempts import offer_of
 from orbit_sdk.testing.simulation.autocommit import imitated_autocommit
-from orbit_sdk.testing.simulation.store import NO_RETRIES_LEFT, Store, TaskRow, error_of
+from orbit_sdk.testing.simulation.rows import TaskRow
+from orbit_sdk.testing.simulation.store import NO_RETRIES_LEFT, Store, error_of
 from orbit_sdk.worker.databases.django_connections import borrowed_connections
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers

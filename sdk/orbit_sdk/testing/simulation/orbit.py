@@ -41,8 +41,9 @@ from orbit_sdk.testing.simulation.ordering import halts, in_order
 from orbit_sdk.testing.simulation.outbox import OutboxRows
 from orbit_sdk.testing.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.testing.simulation.queue_keys import check_key_limits, list_keys, set_key
+from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json
 from orbit_sdk.testing.simulation.selections import UnknownTasks, run_matching_now, run_now
-from orbit_sdk.testing.simulation.store import QueueRow, Store, TaskRow, as_json
+from orbit_sdk.testing.simulation.store import Store
 from orbit_sdk.testing.simulation.submissions import Refused, check_name, invalid
 from orbit_sdk.testing.simulation.subscriptions import PollingClient, async_client
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler

@@ -2,16 +2,13 @@
 
 from collections.abc import Collection, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.testing.simulation.rows import TaskRow
 from orbit_sdk.testing.simulation.submissions import debounce_group_of, invalid, unique_scope_of
 
-if TYPE_CHECKING:
-    from orbit_sdk.testing.simulation.rows import TaskRow
-
-_WAITING = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
+NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:
@@ -73,7 +70,7 @@ def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_b
     The replay of a task that halts its sequence may *borrow* the key from the tasks that wait behind it. If one of
     those made the replay a duplicate, neither would ever run. A borrower is the holder only if there is no other.
     """
-    active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
+    active = [task for task in _with_unique_key(tasks, document) if task.state in (*NOT_STARTED, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
     borrowers = [task for task in holders if task.replayed_from is not None and "sequence_key" in task.document]
     holders = [task for task in holders if task not in borrowers] or borrowers
@@ -87,7 +84,7 @@ def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
 
 def replaced_by(tasks: Collection[TaskRow], submission: dict[str, Any]) -> TaskRow | None:
     group = _with_debounce_key(tasks, submission)
-    return next((task for task in group if task.state in _WAITING and not task.attempts), None)
+    return next((task for task in group if task.state in NOT_STARTED and not task.attempts), None)
 
 
 def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
@@ -102,7 +99,7 @@ def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
         elif other.state is TaskState.RUNNING or other.is_asked_about:
             return True
         # Of two tasks that have both started, the newer one goes first. A parent may be waiting for its child.
-        elif other.state in _WAITING and other.attempts and other.task_id != task.parent_task_id:
+        elif other.state in NOT_STARTED and other.attempts and other.task_id != task.parent_task_id:
             if is_newer or not task.attempts:
                 return True
     return False

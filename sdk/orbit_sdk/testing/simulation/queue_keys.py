@@ -11,7 +11,8 @@ from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.states import TaskState
 from orbit_sdk.testing.simulation.dispatch import running_by_key
 from orbit_sdk.testing.simulation.fairness import KeySettings
-from orbit_sdk.testing.simulation.store import QueueRow, Store
+from orbit_sdk.testing.simulation.rows import QueueRow
+from orbit_sdk.testing.simulation.store import Store
 from orbit_sdk.testing.simulation.submissions import check_name, integers, invalid
 
 _RUNNING_RANGE = (0, limits.QUOTA_MAX)

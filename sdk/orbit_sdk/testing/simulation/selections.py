@@ -10,11 +10,13 @@ from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.states import Decision, TaskState
-from orbit_sdk.testing.simulation.store import Store, TaskRow
+from orbit_sdk.tasks.controls import REASON_LENGTH_MAX
+from orbit_sdk.testing.simulation.ordering import NOT_STARTED
+from orbit_sdk.testing.simulation.rows import TaskRow
+from orbit_sdk.testing.simulation.store import Store
 from orbit_sdk.testing.simulation.submissions import Refused, check_name
 
 Json = dict[str, Any]
-_REASON_LENGTH_MAX = 1000
 
 
 class UnknownTasks:
@@ -41,8 +43,8 @@ class UnknownTasks:
 
     def reconcile(self, document: Json) -> Json:
         # A server returns the tasks that it had no time for in `remaining`.
-        if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
-            rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
+        if not 1 <= len(document["reason"]) <= REASON_LENGTH_MAX:
+            rule = f"must be 1 to {REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
         resolved, skipped = [], []
         for item in document["tasks"]:
@@ -89,7 +91,7 @@ def _document(task: TaskRow) -> Json:
 
 def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
     task = store.task(task_id)
-    if task.state not in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED):
+    if task.state not in NOT_STARTED:
         message = f"only a delayed or retrying task can be run now; this one is {task.state}"
         raise Refused("FAILED_PRECONDITION", message)
     if task.is_behind_head:

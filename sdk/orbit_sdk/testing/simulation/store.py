@@ -25,10 +25,7 @@ from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.testing.simulation import ordering, replays
 from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
-from orbit_sdk.testing.simulation.rows import QueueRow as QueueRow
-from orbit_sdk.testing.simulation.rows import TaskRow as TaskRow
-from orbit_sdk.testing.simulation.rows import as_json as as_json
-from orbit_sdk.testing.simulation.rows import erase_unneeded
+from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json, erase_unneeded
 from orbit_sdk.testing.simulation.submissions import (
     Refused,
     call_digest_of,
@@ -44,7 +41,6 @@ _KEY_REUSED = "the idempotency key was already used with different content"
 _RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
 _NEVER = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a task that waits for something other than a time
 _IMMEDIATE_SNOOZES_MAX = 5  # Later ones last at least 100 ms, so that `run_pending` returns.
-_NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def error_of(report: Report) -> dict[str, Any] | None:
@@ -453,7 +449,7 @@ class Store:
         for queue in self.queues.values():
             queue.drop_ended_holds(now)
         for task in self.tasks.values():
-            if task.state in _NOT_STARTED and task.is_past_deadline(now):
+            if task.state in ordering.NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
         wake_heads(self.tasks, now)
         for task in self.tasks.values():

@@ -3,15 +3,13 @@
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from orbit_sdk.client.asynchronous import AsyncOrbitClient
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.subscriptions import Subscription
 from orbit_sdk.client.transport import AsyncTransport
 from orbit_sdk.encoding.jsoncodec import encode
-
-if TYPE_CHECKING:
-    from orbit_sdk.client.subscriptions import Subscription
 
 T = TypeVar("T")
 POLL_SECONDS = 0.01

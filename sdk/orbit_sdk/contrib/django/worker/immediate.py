@@ -35,7 +35,7 @@ from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.testing.simulation.orbit import SimulatedOrbit
-from orbit_sdk.testing.simulation.store import TaskRow
+from orbit_sdk.testing.simulation.rows import TaskRow
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.internals.django import run_immediately

@@ -66,6 +66,15 @@ def test_an_old_entry_is_found_by_its_result_id_key_or_task_id(entries, admin_cl
         assert page.context["cl"].count_of("SENT") == "1"
 
 
+def test_the_search_by_task_id_ignores_the_time_zone_of_the_request(settings):
+    settings.USE_TZ = False
+    (entry,) = write("naive")
+    send(entry, minutes_ago=1)
+
+    with timezone.override("Etc/GMT+12"):
+        assert outbox_list.exact_matches(entry.task_id) == [entry]
+
+
 def test_a_part_of_a_key_is_still_found(admin_client):
     exact = admin_client.get(ENTRIES, {"q": "order:2"})
     inside = follow(admin_client, exact, "Search inside keys")

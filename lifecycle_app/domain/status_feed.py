@@ -29,13 +29,13 @@ def read_feed(
     principal: Principal, *, after: int, limit: int, since: int = 0, with_events: bool = True
 ) -> tuple[Sequence[Event | Notification], int]:
     namespace_id = principal.namespace_id
-    if has_unsequenced(namespace_id, since):
-        run_transaction(partial(_sequence, namespace_id, since, limit))
+    if has_unnumbered(namespace_id, since):
+        run_transaction(partial(_assign_positions, namespace_id, since, limit))
     events: Sequence[Event] = ()
     if with_events:
         events, end = event_feed.read_feed(principal, after=after, limit=limit, since=since)
     else:
-        end = max(after, event_feed.head_position(namespace_id))
+        end = max(after, event_feed.last_position(namespace_id))
     # Positions commit in order, so every notification up to `end` is visible by now.
     changes = _in_order(namespace_id).filter(position__gt=after, position__lte=end, created_at__gte=to_datetime(since))
     entries: list[Event | Notification] = [*events, *changes[:limit]]
@@ -50,11 +50,11 @@ def start_now(namespace_id: str) -> Place:
     since = event_feed.committed_until()
     # Sequence what has already committed, so that it comes before the returned position.
     for _ in range(event_feed.ROUNDS_MAX):
-        if not has_unsequenced(namespace_id, since):
+        if not has_unnumbered(namespace_id, since):
             break
-        run_transaction(partial(_sequence, namespace_id, since, event_feed.SEQUENCE_BATCH))
+        run_transaction(partial(_assign_positions, namespace_id, since, event_feed.NUMBERING_BATCH))
     # An older notification without a position would get one after the returned place, so `since` must skip it.
-    has_history = has_unsequenced(namespace_id)
+    has_history = has_unnumbered(namespace_id)
     place = event_feed.start_now(namespace_id)
     return Place(place.position, since) if has_history else place
 
@@ -64,17 +64,17 @@ def start_at(namespace_id: str, at_us: int) -> Place:
     return event_feed.rewound(before_events, Notification.objects.all(), namespace_id, at_us)
 
 
-def has_unsequenced(namespace_id: str, since: int = 0) -> bool:
-    return _unsequenced(namespace_id, since).exists()
+def has_unnumbered(namespace_id: str, since: int = 0) -> bool:
+    return _unnumbered(namespace_id, since).exists()
 
 
 def has_changes_after(namespace_id: str, position: int) -> bool:
     return _in_order(namespace_id).filter(position__gt=position).exists()
 
 
-def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
+def _assign_positions(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
-    oldest = list(_unsequenced(namespace_id, since).only("pk", "gid")[:limit])
+    oldest = list(_unnumbered(namespace_id, since).only("pk", "gid")[:limit])
     if since and oldest:  # Only a reader that skips history can have left out earlier notifications.
         oldest = _skipped_before(oldest, namespace_id) + oldest
     for notification in oldest:
@@ -97,7 +97,7 @@ def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[No
     return sorted(skipped, key=attrgetter("pk"))
 
 
-def _unsequenced(namespace_id: str, since: int) -> QuerySet[Notification]:
+def _unnumbered(namespace_id: str, since: int) -> QuerySet[Notification]:
     return _in_order(namespace_id).filter(position=None, pk__gte=ids.id_floor(since))
 
 

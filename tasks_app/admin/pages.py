@@ -36,7 +36,7 @@ class CredentialQueueAdmin(OrbitModelAdmin):
         return row.credential.name or row.credential_id
 
 
-class HeldFilter(filters.OnlyFilter):
+class InUseFilter(filters.OnlyFilter):
     title = _("in use")
     parameter_name = "is_held"
     condition = Q(held__gt=0)  # `held` counts the permits in use.
@@ -45,7 +45,7 @@ class HeldFilter(filters.OnlyFilter):
 @admin.register(models.ResourceKey)
 class ResourceKeyAdmin(OrbitModelAdmin):
     list_display = ("resource_key", "namespace", "held", "recheck_at")
-    list_filter = (HeldFilter,)
+    list_filter = (InUseFilter,)
     search_fields = ("=resource_key",)
     search_help_text = _("Exact resource key")
     panel_template = "orbit/resource_key.html"

@@ -104,7 +104,7 @@ def test_the_endings_that_a_cursor_may_not_have_passed_are_listed(tenant, monkey
     settled(tenant)
     celery_task(tenant, TaskState.FAILED)  # long since read
     celery_task(tenant, TaskState.CANCELED)
-    event_feed.sequence(tenant.namespace_id)
+    event_feed.assign_positions(tenant.namespace_id)
     f.reconcile(tenant, celery_task(tenant, TaskState.UNKNOWN), Decision.SUCCEEDED)
     celery_task(tenant, TaskState.SUCCEEDED)
     settled(tenant, Decision.FAILED)

@@ -133,7 +133,7 @@ def _has_new_statuses(key: Key, waits: Sequence[Wait]) -> bool:
     position = min(wait.seen for wait in waits)
     since = min(wait.document["since"] for wait in waits)
     # A new status has no position in the feed until a read gives it one. `changed` does not find such a status.
-    if status_feed.has_unsequenced(namespace_id, since):
+    if status_feed.has_unnumbered(namespace_id, since):
         return True
     # `changed` does find a status that has a position, but only for the kind "events".
     return kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, position)

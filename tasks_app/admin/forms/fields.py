@@ -179,7 +179,7 @@ def parse_ms(text: str) -> int | None:
     return int(ms) if ms.denominator == 1 else None
 
 
-def short_duration(ms: int) -> str:
+def exact_duration(ms: int) -> str:
     count, unit = in_largest_unit(ms)
     return f"{count}{unit}"
 
@@ -197,7 +197,7 @@ class Duration(Text):
         self.lowest_ms, self.highest_ms = lowest_ms, highest_ms
 
     def prepare_value(self, value: Any) -> Any:
-        return short_duration(value) if isinstance(value, int) else value
+        return exact_duration(value) if isinstance(value, int) else value
 
     def clean(self, value: Any) -> int | None:
         text = super().clean(value)
@@ -207,7 +207,7 @@ class Duration(Text):
         if ms is None:
             raise forms.ValidationError(_("Enter a whole number and a unit, such as 30s, 15m, 6h or 1d."))
         if not self.lowest_ms <= ms <= self.highest_ms:
-            bounds = {"lowest": short_duration(self.lowest_ms), "highest": short_duration(self.highest_ms)}
+            bounds = {"lowest": exact_duration(self.lowest_ms), "highest": exact_duration(self.highest_ms)}
             raise forms.ValidationError(_("Enter a duration from %(lowest)s to %(highest)s.") % bounds)
         return ms
 

@@ -17,7 +17,7 @@ from tasks_app.admin.base import CreatingAdmin, Route
 from tasks_app.admin.display import columns, error_messages
 from tasks_app.admin.display.json_viewer import highlighted
 from tasks_app.admin.forms.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
-from tasks_app.admin.forms.fields import UniqueKey, short_duration
+from tasks_app.admin.forms.fields import UniqueKey, exact_duration
 from tasks_app.admin.lists import filters
 from tasks_app.admin.plans import plan_forms
 from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview
@@ -244,7 +244,7 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
     options.append((_("Sequence"), definition.task.sequence_key))
     options.append((_("Tags"), ", ".join(definition.task.tags) or None))
     durations = [name for name in ("attempt_timeout_ms", "expires_in_ms", "delay_ms") if values[name] is not None]
-    options += [(labels[name], short_duration(values[name])) for name in durations]
+    options += [(labels[name], exact_duration(values[name])) for name in durations]
     return {
         "queue": values["queue"],
         "overlap": plan_forms.OVERLAP_LABELS.get(definition.overlap, definition.overlap),

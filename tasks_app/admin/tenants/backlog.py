@@ -53,7 +53,7 @@ def _retention_rows(*, shows_cleanup: bool) -> list[tuple[object, int, bool]]:
     return rows
 
 
-def _waited(tier: attention.Tier) -> str:
+def _waited(tier: attention.PriorityBacklog) -> str:
     return short_duration(tier.oldest_seconds * 1000)
 
 

@@ -33,7 +33,7 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datet
 from tasks_app.limits import MS_PER_DAY
 from tasks_app.models import Event, EventHead, FeedEntryKind, FeedPruning
 
-SEQUENCE_BATCH: Final = 1000
+NUMBERING_BATCH: Final = 1000
 ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
 _STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
 _BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
@@ -72,7 +72,7 @@ def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -
     """
     page = _page(principal, Place(after, since), limit)
     for _ in range(ROUNDS_MAX):
-        if len(page.events) == limit or not sequence(principal.namespace_id, since):
+        if len(page.events) == limit or not assign_positions(principal.namespace_id, since):
             break
         page = _page(principal, Place(after, since), limit)
     return page
@@ -85,7 +85,7 @@ def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
     if principal.queue_scope is not None:
         visible_events = visible_events.filter(queue_id__in=sorted(principal.queue_scope))
     # Read the head first, so that an event that gets its position between the two reads is not skipped.
-    head = head_position(principal.namespace_id)
+    head = last_position(principal.namespace_id)
     events = list(using_index(visible_events, "event_position_unique").order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
     if len(events) == limit:
@@ -96,7 +96,7 @@ def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
 
 def start_after(principal: Principal, event_id: str) -> int:
     """Returns a position from which all events after the given one are read. Some events may be repeated."""
-    head = head_position(principal.namespace_id)
+    head = last_position(principal.namespace_id)
     event = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
     if event is None:
         return 0
@@ -117,13 +117,13 @@ def start_now(namespace_id: str) -> Place:
     """
     since = committed_until()
     for _ in range(ROUNDS_MAX):
-        if sequence(namespace_id, since) < SEQUENCE_BATCH:
+        if assign_positions(namespace_id, since) < NUMBERING_BATCH:
             break
     with reading() as tx:
-        oldest = _unsequenced_ids(tx, namespace_id, 1)
+        oldest = _unnumbered_ids(tx, namespace_id, 1)
     # If no older event is left without a position, the reader has nothing to skip, and needs no `since`.
     has_history = bool(oldest) and oldest[0] < ids.id_floor(since + _ID_LEAD_US)
-    return Place(head_position(namespace_id), since if has_history else 0)
+    return Place(last_position(namespace_id), since if has_history else 0)
 
 
 def start_at(namespace_id: str, at_us: int) -> Place:
@@ -156,7 +156,7 @@ def committed_until() -> int:
     return database_now_us() - _COMMIT_LAG_US
 
 
-def head_position(namespace_id: str) -> int:
+def last_position(namespace_id: str) -> int:
     return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
 
 
@@ -166,33 +166,33 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
         if _must_read_backwards(tx, since):
             unsequenced = _newest_sql(tx, 1)
         else:
-            unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id, since), 1)
+            unsequenced = _unnumbered_sql(tx, "event_id", _unnumbered_start(namespace_id, since), 1)
         ((position, unsequenced_id),) = tx.rows(f"SELECT ({head}), ({unsequenced})", [namespace_id, namespace_id])
     if (position or 0) > after:
         return True
     return unsequenced_id is not None and unsequenced_id >= ids.id_floor(since)
 
 
-def sequence(namespace_id: str, since: int = 0) -> int:
+def assign_positions(namespace_id: str, since: int = 0) -> int:
     # No position comes after `_POSITION_MAX`, so this asks only for unsequenced events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
     # If the outcome of COMMIT is unknown, a full batch is reported. The caller then calls again, which is safe whether
     # or not the positions were assigned.
-    return run_transaction(lambda tx: _sequence_in(tx, namespace_id, since), on_unknown=lambda: SEQUENCE_BATCH)
+    return run_transaction(lambda tx: _assign_positions_in(tx, namespace_id, since), on_unknown=lambda: NUMBERING_BATCH)
 
 
-class _Unsequenced(NamedTuple):
+class _Unnumbered(NamedTuple):
     created_at: int
     event_id: str
     task_id: str
     revision: int
 
 
-def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
+def _assign_positions_in(tx: Tx, namespace_id: str, since: int) -> int:
     # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
-    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))
+    placed = in_order(_unnumbered(tx, namespace_id, NUMBERING_BATCH, since))
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
@@ -210,14 +210,14 @@ def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
     return len(positions)
 
 
-def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
+def _unnumbered_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
     """Returns the oldest first, so that a task's later revision does not get its position before an earlier one."""
     if _must_read_backwards(tx, since):
-        recent = _all_unsequenced_since(tx, namespace_id, since)
+        recent = _all_unnumbered_since(tx, namespace_id, since)
         if recent is not None:
             return recent[:limit]
-    start_us = _unsequenced_start(namespace_id, since)
-    return [event_id for (event_id,) in tx.rows(_unsequenced_sql(tx, "event_id", start_us, limit), [namespace_id])]
+    start_us = _unnumbered_start(namespace_id, since)
+    return [event_id for (event_id,) in tx.rows(_unnumbered_sql(tx, "event_id", start_us, limit), [namespace_id])]
 
 
 def _must_read_backwards(tx: Tx, since: int) -> bool:
@@ -225,7 +225,7 @@ def _must_read_backwards(tx: Tx, since: int) -> bool:
     return bool(since) and not tx.dialect.seeks_among_nulls
 
 
-def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
+def _all_unnumbered_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
     """Reads the index backwards, to avoid the entries of older events. Returns None if there are too many."""
     first_id = ids.id_floor(since)
     for count in _BACKWARD_READS:
@@ -236,14 +236,14 @@ def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] |
     return None
 
 
-def _unsequenced_start(namespace_id: str, since: int) -> int | None:
-    first_time = partial(_first_unsequenced_time, namespace_id, since)
+def _unnumbered_start(namespace_id: str, since: int) -> int | None:
+    first_time = partial(_first_unnumbered_time, namespace_id, since)
     bookmark_us = start_time(("event_unsequenced", namespace_id, since), first_time) or 0
     return max(bookmark_us, since) or None
 
 
-def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
-    row = tx.row(_unsequenced_sql(tx, "created_at", max(start_us, since), 1), [namespace_id])
+def _first_unnumbered_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
+    row = tx.row(_unnumbered_sql(tx, "created_at", max(start_us, since), 1), [namespace_id])
     return None if row is None else int(row[0])
 
 
@@ -253,7 +253,7 @@ def _newest_sql(tx: Tx, limit: int) -> str:
     return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
 
 
-def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
+def _unnumbered_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
     index = tx.dialect.force_unique_index("event_position_unique")
     start = "" if start_us is None else f" AND event_id >= '{ids.id_floor(start_us)}'"
     order = tx.dialect.oldest_first("event_id")
@@ -261,7 +261,7 @@ def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> s
     return f"SELECT {column} FROM orbit_event{index} WHERE {where}{order} LIMIT {limit}"
 
 
-def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_Unsequenced]:
+def _unnumbered(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_Unnumbered]:
     """Returns a batch of events without a position, plus all other such events of the same tasks.
 
     That way, the order of one task's events does not depend on where the batch ends.
@@ -269,7 +269,7 @@ def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_
     # With `since` or a bookmark, the batch may not begin at the oldest unsequenced event. The search for its tasks'
     # other events must then include earlier IDs.
     may_skip_events = since or bookmarks.has_old_snapshot
-    event_ids = _unsequenced_ids(tx, namespace_id, limit, since)
+    event_ids = _unnumbered_ids(tx, namespace_id, limit, since)
     if not event_ids:
         return set()
     select = "SELECT created_at, event_id, task_id, revision FROM orbit_event"
@@ -280,10 +280,10 @@ def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_
     of_tasks = f"task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s"
     first_id = "" if may_skip_events else min(event_ids)
     rows += tx.rows(f"{select}{by_task} WHERE position IS NULL AND {of_tasks}", [*task_ids, first_id])
-    return {_Unsequenced(*row) for row in rows}
+    return {_Unnumbered(*row) for row in rows}
 
 
-def in_order(events: Iterable[_Unsequenced]) -> list[_Unsequenced]:
+def in_order(events: Iterable[_Unnumbered]) -> list[_Unnumbered]:
     """Sorts events by time, and the events of each task by revision.
 
     A transaction may read the clock before it waits for a lock, so the later of two changes to a task can have the
@@ -291,7 +291,7 @@ def in_order(events: Iterable[_Unsequenced]) -> list[_Unsequenced]:
     those places in the order of their revisions.
     """
     by_time = sorted(events)
-    by_task: dict[str, deque[_Unsequenced]] = defaultdict(deque)
+    by_task: dict[str, deque[_Unnumbered]] = defaultdict(deque)
     for event in sorted(by_time, key=lambda event: event.revision):
         by_task[event.task_id].append(event)
     return [by_task[event.task_id].popleft() for event in by_time]

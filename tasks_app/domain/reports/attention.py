@@ -180,7 +180,7 @@ class QueueLoad(NamedQueue):
 
 
 @dataclass(frozen=True, slots=True)
-class Tier(NamedQueue):
+class PriorityBacklog(NamedQueue):
     """A queue's backlog of one priority. This is not the column `tier`."""
 
     priority: int
@@ -193,21 +193,21 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
     return [QueueLoad(*row) for row in queues.values_list("queue_id", *FULL_NAME, "unfinished", "running", "paused")]
 
 
-def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
+def backlogs_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[PriorityBacklog]:
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
     backlog_by_priority = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
     starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(backlog_by_priority))
     tiers = []
     for priority, (waiting, oldest_at) in backlog_by_priority.items():
         waited_us = max(0, tx.now_us - oldest_at)
-        tiers.append(Tier(*names, priority, waiting, waited_us / US_PER_SECOND, priority in starved))
+        tiers.append(PriorityBacklog(*names, priority, waiting, waited_us / US_PER_SECOND, priority in starved))
     return tiers
 
 
-def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
+def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[PriorityBacklog]]]:
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
-        with_tiers = [(queue, tiers_of(tx, queue)) for queue in loads_of(queues)]
+        with_tiers = [(queue, backlogs_of(tx, queue)) for queue in loads_of(queues)]
     return [(queue, tiers) for queue, tiers in with_tiers if tiers]
 
 

@@ -21,7 +21,7 @@ from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.row_leases import RowLease
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import attention, halts, statistics
-from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
+from tasks_app.domain.reports.attention import AttentionSummary, PriorityBacklog, QueueLoad
 from tasks_app.domain.upkeep import checks
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import Application, Queue
@@ -94,8 +94,8 @@ class Observation:
     taken_at: int
     seconds: float
     queues: tuple[QueueLoad, ...]
-    tiers: tuple[Tier, ...]
-    starving: tuple[Tier, ...]
+    tiers: tuple[PriorityBacklog, ...]
+    starving: tuple[PriorityBacklog, ...]
     applications: tuple[ApplicationLoad, ...]
     needs: tuple[StoredSummary, ...]
     drifts: tuple[Drift, ...]
@@ -109,8 +109,8 @@ class Observation:
 
 _PARTS: Final[dict[str, Any]] = {
     "queues": QueueLoad,
-    "tiers": Tier,
-    "starving": Tier,
+    "tiers": PriorityBacklog,
+    "starving": PriorityBacklog,
     "applications": ApplicationLoad,
     "needs": StoredSummary,
     "drifts": Drift,
@@ -156,12 +156,12 @@ def _log_new_drifts(before: Observation, now: Observation) -> None:
             telemetry.counters_drifted(drift.queue_id, unfinished=drift.unfinished, running=drift.running)
 
 
-def _not_among(tiers: Iterable[Tier], others: Iterable[Tier]) -> list[Tier]:
+def _not_among(tiers: Iterable[PriorityBacklog], others: Iterable[PriorityBacklog]) -> list[PriorityBacklog]:
     known = {(tier.queue_id, tier.priority) for tier in others}
     return [tier for tier in tiers if (tier.queue_id, tier.priority) not in known]
 
 
-def _log_starvation(tiers: Sequence[Tier], *, began: bool) -> None:
+def _log_starvation(tiers: Sequence[PriorityBacklog], *, began: bool) -> None:
     for tier in tiers[:STARVING_LOGGED]:
         seconds = round(tier.oldest_seconds, 1)
         telemetry.starvation(
@@ -188,7 +188,7 @@ def _observe(before: Observation) -> Observation:
     with reading() as tx:
         now_us = tx.now_us
         inspected, named_ids = _chosen_queues()
-        tiers, uncounted = _tiers(tx, inspected)
+        tiers, uncounted = _backlogs(tx, inspected)
         queues = _with_others_summed(_with_scheduled(tx, inspected), named_ids)
         drifts, drift_after = _drifts(tx, before)
     # A tier that was starving may be missing only because its queue was not counted to the end. It stays in the list.
@@ -197,7 +197,7 @@ def _observe(before: Observation) -> Observation:
     return Observation(
         taken_at=now_us,
         queues=tuple(queues),
-        tiers=_named_tiers(tiers, {queue.queue_id for queue in queues}),
+        tiers=_named_backlogs(tiers, {queue.queue_id for queue in queues}),
         starving=(*(tier for tier in tiers if tier.is_starving), *unreached),
         applications=_applications(),
         needs=tuple(_stored_summary(kind, find(), now_us) for kind, find in ATTENTION_KINDS.items()),
@@ -238,16 +238,16 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
     return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for queue in inspected if queue.unfinished))
 
 
-def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
+def _backlogs(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[PriorityBacklog], dict[str, int]]:
     rows_left = ROWS_MAX
-    all_tiers: list[Tier] = []
+    all_tiers: list[PriorityBacklog] = []
     uncounted: dict[str, int] = {}
     # `queues` is sorted longest first. The short ones are counted first, so that a long one cannot use up `ROWS_MAX`.
     for queue in reversed(queues):
         if not queue.unfinished:
             continue
         is_too_long = queue.unfinished > rows_left
-        tiers = attention.tiers_of(tx, queue, rows_max=rows_left if is_too_long else None)
+        tiers = attention.backlogs_of(tx, queue, rows_max=rows_left if is_too_long else None)
         if is_too_long:
             uncounted[queue.queue_id] = max(0, queue.unfinished - queue.running - sum(tier.waiting for tier in tiers))
         rows_left = max(1, rows_left - queue.unfinished)
@@ -286,7 +286,7 @@ def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> lis
     return named
 
 
-def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
+def _named_backlogs(tiers: Sequence[PriorityBacklog], named: set[str]) -> tuple[PriorityBacklog, ...]:
     reported_tiers = [tier for tier in tiers if tier.queue_id in named]
     rest = [tier for tier in tiers if tier.queue_id not in named]
     for priority in sorted({tier.priority for tier in rest}, reverse=True):
@@ -294,7 +294,9 @@ def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
         oldest = max(same, key=lambda tier: tier.oldest_seconds)
         waiting = sum(tier.waiting for tier in same)
         is_starving = any(tier.is_starving for tier in same)
-        reported_tiers.append(Tier("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, is_starving))
+        reported_tiers.append(
+            PriorityBacklog("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, is_starving)
+        )
     return tuple(reported_tiers)
 
 

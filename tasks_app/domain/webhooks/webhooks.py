@@ -12,7 +12,7 @@ from tasks_app.contract.declarations import printable_fault
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed, require_own_namespace
-from tasks_app.domain.queries.event_feed import head_position
+from tasks_app.domain.queries.event_feed import last_position
 from tasks_app.domain.webhooks.deliveries import SENT_STATES, Delivery, owner_names, send
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.instants import US_PER_SECOND
@@ -76,7 +76,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
             raise FailedPrecondition(f"the namespace has reached its limit of {WEBHOOKS_MAX} webhooks")
         now = instants.to_datetime(tx.now_us)
         Webhook.objects.create(
-            webhook_id=key, namespace_id=namespace_id, secret=secret, position=head_position(namespace_id),
+            webhook_id=key, namespace_id=namespace_id, secret=secret, position=last_position(namespace_id),
             since=now, next_at=now, changed_at=now, **columns,
         )  # fmt: skip
         data = _audited(columns)
@@ -106,7 +106,7 @@ def pause(operator: Operator, hook: Webhook, *, reason: str) -> None:
 
 def resume(operator: Operator, hook: Webhook, *, skip: bool) -> None:
     """Continues where it stopped, or with new events only (`skip`). A failing webhook is tried again at once."""
-    head = head_position(hook.namespace_id)  # Read before the clock, so no event after `now` is skipped.
+    head = last_position(hook.namespace_id)  # Read before the clock, so no event after `now` is skipped.
     now = instants.process_now_us()
     columns = {"paused_at": None, "failing_since": None, "failures": 0, "next_at": now}
     if skip:

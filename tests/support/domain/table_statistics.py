@@ -54,7 +54,7 @@ def analyze_finished_tasks() -> None:
     tenant = f.make_tenant()
     f.submit_together(tenant, *[{}] * 20)
     attempts.move([f.report_of(offer) for offer in f.run_all(tenant, 20)])
-    event_feed.sequence(tenant.namespace_id)
+    event_feed.assign_positions(tenant.namespace_id)
     analyze_tables()
 
 

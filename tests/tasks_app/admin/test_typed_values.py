@@ -10,7 +10,7 @@ from django.utils import translation
 from orbit_sdk.contrib.django.defining.payloads import Call, read_payload
 from tasks_app.admin.display.json_viewer import pretty_print
 from tasks_app.admin.forms import fields
-from tasks_app.admin.forms.fields import Seconds, parse_ms, short_duration
+from tasks_app.admin.forms.fields import Seconds, exact_duration, parse_ms
 from tasks_app.admin.plans.plan_schedule import describe
 from tasks_app.domain.plans.schedule import Interval
 from tasks_app.models import Plan
@@ -38,7 +38,7 @@ def test_an_ambiguous_duration_is_refused(typed):
 @pytest.mark.parametrize("ms", [1_500, 90_000, 900_000, 3_600_000, 172_800_000])
 def test_a_displayed_interval_can_be_entered(language, ms):
     with translation.override(language):
-        assert parse_ms(describe(Interval(ms))) == parse_ms(short_duration(ms)) == ms
+        assert parse_ms(describe(Interval(ms))) == parse_ms(exact_duration(ms)) == ms
 
 
 def test_a_displayed_number_can_be_entered():

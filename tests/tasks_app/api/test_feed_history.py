@@ -111,7 +111,7 @@ def test_the_cursor_of_an_unnumbered_event_misses_no_later_one(caller, tenant, h
 @pytest.mark.parametrize("pending", [3, 7, 30])
 def test_a_reader_from_now_catches_up_oldest_first(caller, tenant, monkeypatch, pending):
     monkeypatch.setattr(event_feed, "_BACKWARD_READS", (4, 10))
-    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 2)
+    monkeypatch.setattr(event_feed, "NUMBERING_BATCH", 2)
     write_events(tenant, 20)
     _, cursor = read_on(caller, "now")
     new = write_events(tenant, pending, age=0)
@@ -168,6 +168,6 @@ def test_a_webhook_numbers_no_history_and_is_not_due_for_it(tenant, settings):
         assert (deliver_due(), deliver_due()) == (1, 0)
 
     assert ([body["data"]["task_id"] for body in receiver.bodies], unnumbered()) == ([task_id], 50)
-    event_feed.sequence(tenant.namespace_id)
+    event_feed.assign_positions(tenant.namespace_id)
     webhooks.resume(ANNA, hook, skip=True)
     assert deliver_due() == 0

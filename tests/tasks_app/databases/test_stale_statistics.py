@@ -123,7 +123,7 @@ def fill_tables(tenant, rows):
         f.submit_together(tenant, *({"handler": "foreign", "fairness_key": key} for key in keys))
     f.finish(parent)
     f.backlog(f.submit(tenant, handler="foreign"), rows)
-    while event_feed.sequence(tenant.namespace_id):
+    while event_feed.assign_positions(tenant.namespace_id):
         pass
 
 
@@ -180,7 +180,7 @@ def resume_session_under_a_start_rate(tenant):
 
 
 def scans_of_running_tasks(tenant):
-    position = event_feed.head_position(tenant.namespace_id)
+    position = event_feed.last_position(tenant.namespace_id)
     webhook = make_webhook(tenant, "https://shop.example/hook")  # nothing is sent to it
     with scans() as found:
         run_tasks(tenant, [{}] * BATCH)

@@ -104,7 +104,7 @@ def test_reads_do_not_step_over_ended_tasks(tenant):
         "skipped queues": lambda: queues_with_work([tenant.queue_id]),
         "idle poll": maintenance.idle_loops,
         "sweep": f.sweep,
-        "feed": lambda: event_feed.sequence(tenant.namespace_id),
+        "feed": lambda: event_feed.assign_positions(tenant.namespace_id),
     }
     before = {name: entries_read(read) for name, read in reads.items()}
     bookmarks.refresh()
@@ -168,7 +168,7 @@ def test_late_events_reach_the_feed_in_the_order_of_their_task(tenant):
         past = f.now() - 10 * SECOND
         sql = "UPDATE orbit_event SET event_id = %s, created_at = %s WHERE task_id = %s AND type = 'ACCEPTED'"
         f.execute(sql, [ids.new_id(past), past, task_id])
-    event_feed.sequence(tenant.namespace_id)
+    event_feed.assign_positions(tenant.namespace_id)
     bookmarks.refresh()
     events = event_feed.read_feed(tenant.principal, after=0, limit=10).events
     assert [event.type for event in events if event.task_id == started] == ["ACCEPTED", "STARTED"]

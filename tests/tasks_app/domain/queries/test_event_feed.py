@@ -12,12 +12,12 @@ from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.queries.event_feed import (
-    _Unsequenced,
+    _Unnumbered,
+    assign_positions,
     has_new_events,
-    head_position,
     in_order,
+    last_position,
     read_feed,
-    sequence,
 )
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
@@ -104,7 +104,7 @@ def test_a_reader_does_not_pass_over_an_event_whose_transaction_commits_late(ten
 
 
 def test_readers_at_once_agree_on_one_order(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 20)
+    monkeypatch.setattr(event_feed, "NUMBERING_BATCH", 20)
     made = write_events(tenant, 60)
 
     def read() -> list[str]:
@@ -137,16 +137,14 @@ def test_the_end_of_a_batch_does_not_tear_a_task_apart(tenant: Tenant, monkeypat
     for event_id, revision, at in ((first, 2, 1), (second, 1, 2)):
         row = (event_id, tenant.namespace_id, "1" * 32, tenant.queue_id, "PROGRESS", revision, "RUNNING", at, None)
         run_transaction(lambda tx, row=row: tx.insert("orbit_event", EVENT_COLUMNS, [row]))
-    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 1)
+    monkeypatch.setattr(event_feed, "NUMBERING_BATCH", 1)
     events, _ = read_all(tenant.principal)
     assert [event.revision for event in events] == [1, 2]
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 4), st.integers(1, 6)), max_size=30))
 def test_order_is_by_time_and_within_a_task_by_revision(raw: list[tuple[int, int, int]]) -> None:
-    events = [
-        _Unsequenced(at, f"{number:032x}", str(task), revision) for number, (at, task, revision) in enumerate(raw)
-    ]
+    events = [_Unnumbered(at, f"{number:032x}", str(task), revision) for number, (at, task, revision) in enumerate(raw)]
     placed = in_order(reversed(events))
     assert sorted(placed, key=repr) == sorted(events, key=repr)
     assert placed == in_order(events), "the order does not depend on how they came"
@@ -172,7 +170,7 @@ def test_a_confined_credential_sees_its_queues_and_its_cursor_passes_the_others(
 
 
 def test_many_events_of_other_queues_do_not_look_like_the_end(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 10)
+    monkeypatch.setattr(event_feed, "NUMBERING_BATCH", 10)
     other = tenant.queue()
     confined = make_credential(tenant, queue_ids=[other])
     write_events(tenant, 95)
@@ -193,7 +191,7 @@ def test_a_reader_that_is_behind_gives_no_positions(tenant: Tenant) -> None:
     read_all(tenant.principal)
     write_events(tenant, 5)
     read_feed(tenant.principal, after=0, limit=5)
-    assert head_position(tenant.namespace_id) == 5
+    assert last_position(tenant.namespace_id) == 5
 
 
 def test_has_news_until_everything_was_read(tenant: Tenant) -> None:
@@ -221,8 +219,10 @@ def test_two_givers_of_positions_take_turns(tenant: Tenant, points: Any) -> None
     write_events(tenant, 5)
     second: list[Actor] = []
 
-    points.once("event_feed.before_commit", lambda: second.append(beside(lambda: sequence(tenant.namespace_id))))
-    assert sequence(tenant.namespace_id) == 5
+    points.once(
+        "event_feed.before_commit", lambda: second.append(beside(lambda: assign_positions(tenant.namespace_id)))
+    )
+    assert assign_positions(tenant.namespace_id) == 5
     assert second[0].result() == 0
     events, _ = read_all(tenant.principal)
     assert [event.position for event in events] == [1, 2, 3, 4, 5]
@@ -235,7 +235,7 @@ def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> 
     read_all(tenant.principal)
     write_events(tenant, 200)
     with statements() as seen:
-        run_transaction(lambda tx: event_feed._unsequenced(tx, tenant.namespace_id, 50))
+        run_transaction(lambda tx: event_feed._unnumbered(tx, tenant.namespace_id, 50))
     plans = [" ".join(plan_of(sql, params)) for sql, params in seen if "orbit_event" in sql]
     seek = {
         "mysql": ("event_position_unique", "const,const"),
@@ -248,7 +248,7 @@ def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> 
 
 def test_revisions_stay_in_order_if_the_earlier_event_is_stored_last(tenant: Tenant, monkeypatch) -> None:
     """PostgreSQL moves an updated row, and puts new rows where deleted ones were."""
-    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 1)
+    monkeypatch.setattr(event_feed, "NUMBERING_BATCH", 1)
     finish(f.running(tenant))
     first = Event.objects.filter(pk=Event.objects.earliest("revision").pk)
     first.update(position=1)
@@ -267,6 +267,6 @@ def test_the_oldest_event_is_sequenced_first_even_if_the_planner_scans_the_table
     def first_by_scan(tx: Tx) -> list[str]:
         tx.execute("SET LOCAL enable_indexscan = off")
         tx.execute("SET LOCAL enable_seqscan = on")
-        return event_feed._unsequenced_ids(tx, tenant.namespace_id, 1)
+        return event_feed._unnumbered_ids(tx, tenant.namespace_id, 1)
 
     assert run_transaction(first_by_scan) == oldest

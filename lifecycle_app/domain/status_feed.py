@@ -1,9 +1,9 @@
 """Reads a namespace's event feed together with the status changes of its downloads.
 
-A `Notification` is stored without a position in the feed. The next reader *sequences* it: it takes a position from
-the namespace's counter, which task events share, so one cursor covers both.
+A `Notification` is stored without a position in the feed. The next reader *numbers* it: it takes a position from the
+namespace's counter, which task events share, so one cursor covers both.
 
-A reader can skip the history before a time `since`, in microseconds, where 0 skips nothing. It then sequences only the
+A reader can skip the history before a time `since`, in microseconds, where 0 skips nothing. It then numbers only the
 notifications from that time on, so older ones may remain without a position.
 """
 
@@ -48,7 +48,7 @@ def read_feed(
 def start_now(namespace_id: str) -> Place:
     # No transaction can still commit an entry from before this time.
     since = event_feed.committed_until()
-    # Sequence what has already committed, so that it comes before the returned position.
+    # Number what has already committed, so that it comes before the returned position.
     for _ in range(event_feed.ROUNDS_MAX):
         if not has_unnumbered(namespace_id, since):
             break
@@ -87,7 +87,7 @@ def _assign_positions(namespace_id: str, since: int, limit: int, tx: Tx) -> None
 def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[Notification]:
     """Returns the notifications of the batch's gids that are older than the batch and have no position.
 
-    These are sequenced first. Otherwise a reader of the whole history could see COMPLETE before DOWNLOADING.
+    These are numbered first. Otherwise a reader of the whole history could see COMPLETE before DOWNLOADING.
     """
     of_gids = notifications.of_gids(namespace_id, {change.gid for change in batch})
     # Position and id are compared in Python. With those conditions in SQL, the database might choose the feed's index

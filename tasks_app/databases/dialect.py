@@ -1,6 +1,6 @@
 """The places where the SQL of the database engines differs, and builders for statements that they share.
 
-Most members return a fragment of SQL. `key` names one or more key columns. A *hint* here names the index to use.
+Most members return a fragment of SQL. `key` names one or more key columns. An *index hint* names the index to use.
 """
 
 from abc import ABC, abstractmethod

@@ -1,6 +1,6 @@
 """Serves two reports: the backlog of each queue, and each application's share of the work with the state of retention.
 
-A `Tier` here is one priority of a queue, which is *starving* if a task has waited longer than `starvation_alert_ms`.
+A priority of a queue is *starving* if one of its tasks has waited longer than `starvation_alert_ms`.
 """
 
 from typing import Final
@@ -53,8 +53,8 @@ def _retention_rows(*, shows_cleanup: bool) -> list[tuple[object, int, bool]]:
     return rows
 
 
-def _waited(tier: attention.PriorityBacklog) -> str:
-    return short_duration(tier.oldest_seconds * 1000)
+def _waited(backlog: attention.PriorityBacklog) -> str:
+    return short_duration(backlog.oldest_seconds * 1000)
 
 
 class BacklogPage(OrbitModelAdmin):
@@ -64,15 +64,15 @@ class BacklogPage(OrbitModelAdmin):
     def backlog_view(self, request: HttpRequest) -> HttpResponse:
         self.authorize(request)
         lines = attention.backlog(application_ids(request))
-        lines.sort(key=lambda line: -max(tier.oldest_seconds for tier in line[1]))
-        tiers = [tier for _queue, of_queue in lines for tier in of_queue]
-        longest = max(tiers, key=lambda tier: tier.oldest_seconds, default=None)
+        lines.sort(key=lambda line: -max(backlog.oldest_seconds for backlog in line[1]))
+        backlogs = [backlog for _queue, of_queue in lines for backlog in of_queue]
+        longest = max(backlogs, key=lambda backlog: backlog.oldest_seconds, default=None)
         context = {
-            "lines": [(queue, [(tier, _waited(tier)) for tier in of_queue]) for queue, of_queue in lines],
-            "waiting": sum(tier.waiting for tier in tiers),
+            "lines": [(queue, [(backlog, _waited(backlog)) for backlog in of_queue]) for queue, of_queue in lines],
+            "waiting": sum(backlog.waiting for backlog in backlogs),
             "longest_wait": _waited(longest) if longest else NO_VALUE,
             "longest_queue": longest.name if longest else "",
-            "starving": sum(tier.is_starving for tier in tiers),
+            "starving": sum(backlog.is_starving for backlog in backlogs),
             "starving_after": short_duration(settings.ORBIT.starvation_alert_ms),
             "without_worker": tile_result("stranded", request).names,
         }

@@ -1,6 +1,6 @@
 """Admin pages of webhooks: add, edit, test, pause and delete them, rotate their secrets, and see deliveries.
 
-A `Delivery` here is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it.
+A `Delivery` is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it.
 """
 
 import json

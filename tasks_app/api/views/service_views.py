@@ -121,7 +121,7 @@ def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
-    backlog = _gauge(
+    waiting = _gauge(
         "orbit_backlog_tasks",
         "Due tasks that have not been claimed, by queue and priority",
         (*QUEUE_LABELS, "priority"),
@@ -132,12 +132,12 @@ def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
     starving = _gauge(
         "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*QUEUE_LABELS, "priority")
     )
-    for tier in snapshot.tiers:
-        labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
-        backlog.add_metric(labels, tier.waiting)
-        oldest.add_metric(labels, tier.oldest_seconds)
-        starving.add_metric(labels, float(tier.is_starving))
-    yield from (backlog, oldest, starving)
+    for backlog in snapshot.tiers:
+        labels = [backlog.application, backlog.namespace, backlog.queue, str(backlog.priority)]
+        waiting.add_metric(labels, backlog.waiting)
+        oldest.add_metric(labels, backlog.oldest_seconds)
+        starving.add_metric(labels, float(backlog.is_starving))
+    yield from (waiting, oldest, starving)
     yield _unlabeled_gauge(
         "orbit_starving_tiers", "Number of starving priorities across all queues", len(snapshot.starving)
     )

@@ -250,8 +250,8 @@ def stalled_queues(namespace_id: str) -> list[Problem]:
 
 def _longest_waits() -> dict[str, float]:
     observed = observation.latest()
-    tiers = sorted(observed.starving if observed else (), key=lambda tier: tier.oldest_seconds)
-    return {tier.queue_id: tier.oldest_seconds for tier in tiers}
+    starving = sorted(observed.starving if observed else (), key=lambda backlog: backlog.oldest_seconds)
+    return {backlog.queue_id: backlog.oldest_seconds for backlog in starving}
 
 
 def _handlers_by_reason(queue: Queue) -> dict[str, set[str]]:

@@ -1,12 +1,11 @@
 """Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
 
-To *sequence* an event is to give it a position, and the *head* is the last position given. Both words are unrelated to
-sequences of tasks. The next reader of the feed sequences an event after its commit, while locking the namespace's
-`EventHead`. So an event that commits late gets a later position, and is still read
+The next reader of the feed *numbers* an event after its commit: it gives the event a position, while locking the
+namespace's `EventHead`, which has the last one. So an event that commits late gets a later position, and is still read
 (docs/internals/decisions/history.md).
 
-A feed that nobody has read can have a long history of unsequenced events. So a reader that wants only new events gets a
-time, `since`, and sequences and reads only the events from then on. A `since` of 0 means all events.
+A feed that nobody has read can have a long history of unnumbered events. So a reader that wants only new events gets a
+time, `since`, and numbers and reads only the events from then on. A `since` of 0 means all events.
 
 An *entry* of the feed is an event or a change of an operation intent. Retention does not delete entries in the feed's
 order, so `FeedPruning` records the newest deleted ones, and `has_missed` tells a reader if it had yet to get one.
@@ -67,8 +66,8 @@ def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -
     """Returns the events after position `after` that the credential may see.
 
     Positions are assigned only if the events that already have one do not fill the page, so a lagging reader takes no
-    locks. An empty page means the end of the feed, unless the credential sees fewer than one event in `SEQUENCE_BATCH *
-    ROUNDS_MAX`. The client then continues from `next_position`.
+    locks. An empty page means the end of the feed, unless the credential sees fewer than one event in
+    `NUMBERING_BATCH * ROUNDS_MAX`. The client then continues from `next_position`.
     """
     page = _page(principal, Place(after, since), limit)
     for _ in range(ROUNDS_MAX):
@@ -84,13 +83,13 @@ def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
         visible_events = visible_events.filter(created_at__gte=to_datetime(place.since))
     if principal.queue_scope is not None:
         visible_events = visible_events.filter(queue_id__in=sorted(principal.queue_scope))
-    # Read the head first, so that an event that gets its position between the two reads is not skipped.
+    # Read the last position first, so that an event that gets its position between the two reads is not skipped.
     head = last_position(principal.namespace_id)
     events = list(using_index(visible_events, "event_position_unique").order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
     if len(events) == limit:
         return FeedPage(events, last)
-    # Nothing else up to the head is for this reader, so it need not look at those events again.
+    # Nothing else up to that position is for this reader, so it need not look at those events again.
     return FeedPage(events, max(head, place.position, last))
 
 
@@ -101,7 +100,7 @@ def start_after(principal: Principal, event_id: str) -> int:
     if event is None:
         return 0
     position = head if event.position is None else event.position
-    # Newer events can have lower positions than this one, if a reader with a `since` sequenced them and skipped this
+    # Newer events can have lower positions than this one, if a reader with a `since` numbered them and skipped this
     # one. Reading must then start before the lowest position of any newer event.
     later = using_index(Event.objects.filter(event_id__gt=event_id), PRIMARY)
     first = later.aggregate(first=Min("position", filter=Q(namespace_id=principal.namespace_id)))["first"]
@@ -112,7 +111,7 @@ def start_now(namespace_id: str) -> Place:
     """Returns the place from which a reader gets every event that commits from now on.
 
     An event that has yet to commit can have a time in the recent past, so `since` must be that early. The reader would
-    then also get the recent events that have already committed. To prevent that, they are sequenced here, and the
+    then also get the recent events that have already committed. To prevent that, they are numbered here, and the
     reader starts after their positions.
     """
     since = committed_until()
@@ -139,8 +138,8 @@ def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int)
 
 
 def start_before_end(namespace_id: str, count: int) -> Place:
-    # The last events may be sequenced or not, so this goes back by `count` among both kinds. The sequenced ones are
-    # read first. An event that is sequenced between the two reads then comes after `position`, and is not missed.
+    # The last events may be numbered or not, so this goes back by `count` among both kinds. The numbered ones are
+    # read first. An event that is numbered between the two reads then comes after `position`, and is not missed.
     numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
     position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
     with reading() as tx:
@@ -164,17 +163,17 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
     with reading() as tx:
         head = "SELECT position FROM orbit_event_head WHERE namespace_id = %s"
         if _must_read_backwards(tx, since):
-            unsequenced = _newest_sql(tx, 1)
+            unnumbered = _newest_sql(tx, 1)
         else:
-            unsequenced = _unnumbered_sql(tx, "event_id", _unnumbered_start(namespace_id, since), 1)
-        ((position, unsequenced_id),) = tx.rows(f"SELECT ({head}), ({unsequenced})", [namespace_id, namespace_id])
+            unnumbered = _unnumbered_sql(tx, "event_id", _unnumbered_start(namespace_id, since), 1)
+        ((position, unnumbered_id),) = tx.rows(f"SELECT ({head}), ({unnumbered})", [namespace_id, namespace_id])
     if (position or 0) > after:
         return True
-    return unsequenced_id is not None and unsequenced_id >= ids.id_floor(since)
+    return unnumbered_id is not None and unnumbered_id >= ids.id_floor(since)
 
 
 def assign_positions(namespace_id: str, since: int = 0) -> int:
-    # No position comes after `_POSITION_MAX`, so this asks only for unsequenced events.
+    # No position comes after `_POSITION_MAX`, so this asks only for unnumbered events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
     # If the outcome of COMMIT is unknown, a full batch is reported. The caller then calls again, which is safe whether
@@ -221,7 +220,7 @@ def _unnumbered_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> li
 
 
 def _must_read_backwards(tx: Tx, since: int) -> bool:
-    """Whether the engine cannot seek to an ID among unsequenced events, and would first pass the whole history."""
+    """Whether the engine cannot seek to an ID among unnumbered events, and would first pass the whole history."""
     return bool(since) and not tx.dialect.seeks_among_nulls
 
 
@@ -266,7 +265,7 @@ def _unnumbered(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_U
 
     That way, the order of one task's events does not depend on where the batch ends.
     """
-    # With `since` or a bookmark, the batch may not begin at the oldest unsequenced event. The search for its tasks'
+    # With `since` or a bookmark, the batch may not begin at the oldest unnumbered event. The search for its tasks'
     # other events must then include earlier IDs.
     may_skip_events = since or bookmarks.has_old_snapshot
     event_ids = _unnumbered_ids(tx, namespace_id, limit, since)

@@ -181,8 +181,6 @@ class QueueLoad(NamedQueue):
 
 @dataclass(frozen=True, slots=True)
 class PriorityBacklog(NamedQueue):
-    """A queue's backlog of one priority. This is not the column `tier`."""
-
     priority: int
     waiting: int
     oldest_seconds: float
@@ -197,18 +195,18 @@ def backlogs_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> lis
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
     backlog_by_priority = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
     starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(backlog_by_priority))
-    tiers = []
+    backlogs = []
     for priority, (waiting, oldest_at) in backlog_by_priority.items():
         waited_us = max(0, tx.now_us - oldest_at)
-        tiers.append(PriorityBacklog(*names, priority, waiting, waited_us / US_PER_SECOND, priority in starved))
-    return tiers
+        backlogs.append(PriorityBacklog(*names, priority, waiting, waited_us / US_PER_SECOND, priority in starved))
+    return backlogs
 
 
 def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[PriorityBacklog]]]:
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
-        with_tiers = [(queue, backlogs_of(tx, queue)) for queue in loads_of(queues)]
-    return [(queue, tiers) for queue, tiers in with_tiers if tiers]
+        lines = [(queue, backlogs_of(tx, queue)) for queue in loads_of(queues)]
+    return [(queue, backlogs) for queue, backlogs in lines if backlogs]
 
 
 def starving(tenants: Tenants = None) -> AttentionSummary:

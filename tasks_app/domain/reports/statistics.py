@@ -38,7 +38,6 @@ FRONT_ROWS: Final = 500
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
 STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
-SHORT_QUEUE: Final = 10_000
 SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked key are skipped
 
 COUNTED_MAX: Final = LONG_QUEUE
@@ -242,7 +241,7 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     if not has_keys:
         return overdue
     # In a long queue, each priority's oldest task is tried first, because it is usually not blocked.
-    groups = list(ready_groups(tx, queue_id)) if tasks > SHORT_QUEUE else []
+    groups = list(ready_groups(tx, queue_id)) if tasks > LONG_QUEUE else []
     return [
         priority
         for priority in overdue

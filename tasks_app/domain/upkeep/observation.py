@@ -1,7 +1,7 @@
 """Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
-Only the busiest queues and applications are *named*, which means that they get metric series of their own. The rest
-are summed under `OTHER`. A `Tier` is a queue's backlog of one priority, and is not the column `tier`.
+Only the busiest queues and applications are *named*, which means that they get metric series of their own. The rest are
+summed under `OTHER`.
 
 An observation takes no locks and has a bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries,
 and is followed by a pause of at least `PAUSE_RATIO` times its duration.
@@ -156,19 +156,23 @@ def _log_new_drifts(before: Observation, now: Observation) -> None:
             telemetry.counters_drifted(drift.queue_id, unfinished=drift.unfinished, running=drift.running)
 
 
-def _not_among(tiers: Iterable[PriorityBacklog], others: Iterable[PriorityBacklog]) -> list[PriorityBacklog]:
-    known = {(tier.queue_id, tier.priority) for tier in others}
-    return [tier for tier in tiers if (tier.queue_id, tier.priority) not in known]
+def _not_among(backlogs: Iterable[PriorityBacklog], others: Iterable[PriorityBacklog]) -> list[PriorityBacklog]:
+    known = {(backlog.queue_id, backlog.priority) for backlog in others}
+    return [backlog for backlog in backlogs if (backlog.queue_id, backlog.priority) not in known]
 
 
-def _log_starvation(tiers: Sequence[PriorityBacklog], *, began: bool) -> None:
-    for tier in tiers[:STARVING_LOGGED]:
-        seconds = round(tier.oldest_seconds, 1)
+def _log_starvation(backlogs: Sequence[PriorityBacklog], *, began: bool) -> None:
+    for backlog in backlogs[:STARVING_LOGGED]:
+        seconds = round(backlog.oldest_seconds, 1)
         telemetry.starvation(
-            began=began, queue_id=tier.queue_id, queue=tier.name, priority=tier.priority, oldest_seconds=seconds
+            began=began,
+            queue_id=backlog.queue_id,
+            queue=backlog.name,
+            priority=backlog.priority,
+            oldest_seconds=seconds,
         )
-    if len(tiers) > STARVING_LOGGED:
-        telemetry.starvation_log_truncated(began=began, count=len(tiers) - STARVING_LOGGED)
+    if len(backlogs) > STARVING_LOGGED:
+        telemetry.starvation_log_truncated(began=began, count=len(backlogs) - STARVING_LOGGED)
 
 
 def _lateness_in(observation: Observation) -> StoredSummary | None:
@@ -188,17 +192,17 @@ def _observe(before: Observation) -> Observation:
     with reading() as tx:
         now_us = tx.now_us
         inspected, named_ids = _chosen_queues()
-        tiers, uncounted = _backlogs(tx, inspected)
+        backlogs, uncounted = _backlogs(tx, inspected)
         queues = _with_others_summed(_with_scheduled(tx, inspected), named_ids)
         drifts, drift_after = _drifts(tx, before)
-    # A tier that was starving may be missing only because its queue was not counted to the end. It stays in the list.
-    unreached = [tier for tier in _not_among(before.starving, tiers) if tier.queue_id in uncounted]
+    # A starving backlog may be missing only because its queue was not counted to the end. It stays in the list.
+    unreached = [backlog for backlog in _not_among(before.starving, backlogs) if backlog.queue_id in uncounted]
     check = checks.last_run()
     return Observation(
         taken_at=now_us,
         queues=tuple(queues),
-        tiers=_named_backlogs(tiers, {queue.queue_id for queue in queues}),
-        starving=(*(tier for tier in tiers if tier.is_starving), *unreached),
+        tiers=_named_backlogs(backlogs, {queue.queue_id for queue in queues}),
+        starving=(*(backlog for backlog in backlogs if backlog.is_starving), *unreached),
         applications=_applications(),
         needs=tuple(_stored_summary(kind, find(), now_us) for kind, find in ATTENTION_KINDS.items()),
         drifts=drifts,
@@ -240,19 +244,20 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 
 def _backlogs(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[PriorityBacklog], dict[str, int]]:
     rows_left = ROWS_MAX
-    all_tiers: list[PriorityBacklog] = []
+    all_backlogs: list[PriorityBacklog] = []
     uncounted: dict[str, int] = {}
     # `queues` is sorted longest first. The short ones are counted first, so that a long one cannot use up `ROWS_MAX`.
     for queue in reversed(queues):
         if not queue.unfinished:
             continue
         is_too_long = queue.unfinished > rows_left
-        tiers = attention.backlogs_of(tx, queue, rows_max=rows_left if is_too_long else None)
+        backlogs = attention.backlogs_of(tx, queue, rows_max=rows_left if is_too_long else None)
         if is_too_long:
-            uncounted[queue.queue_id] = max(0, queue.unfinished - queue.running - sum(tier.waiting for tier in tiers))
+            counted = queue.running + sum(backlog.waiting for backlog in backlogs)
+            uncounted[queue.queue_id] = max(0, queue.unfinished - counted)
         rows_left = max(1, rows_left - queue.unfinished)
-        all_tiers += tiers
-    return all_tiers, uncounted
+        all_backlogs += backlogs
+    return all_backlogs, uncounted
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
@@ -286,18 +291,16 @@ def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> lis
     return named
 
 
-def _named_backlogs(tiers: Sequence[PriorityBacklog], named: set[str]) -> tuple[PriorityBacklog, ...]:
-    reported_tiers = [tier for tier in tiers if tier.queue_id in named]
-    rest = [tier for tier in tiers if tier.queue_id not in named]
-    for priority in sorted({tier.priority for tier in rest}, reverse=True):
-        same = [tier for tier in rest if tier.priority == priority]
-        oldest = max(same, key=lambda tier: tier.oldest_seconds)
-        waiting = sum(tier.waiting for tier in same)
-        is_starving = any(tier.is_starving for tier in same)
-        reported_tiers.append(
-            PriorityBacklog("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, is_starving)
-        )
-    return tuple(reported_tiers)
+def _named_backlogs(backlogs: Sequence[PriorityBacklog], named: set[str]) -> tuple[PriorityBacklog, ...]:
+    reported = [backlog for backlog in backlogs if backlog.queue_id in named]
+    rest = [backlog for backlog in backlogs if backlog.queue_id not in named]
+    for priority in sorted({backlog.priority for backlog in rest}, reverse=True):
+        same = [backlog for backlog in rest if backlog.priority == priority]
+        oldest = max(same, key=lambda backlog: backlog.oldest_seconds)
+        waiting = sum(backlog.waiting for backlog in same)
+        is_starving = any(backlog.is_starving for backlog in same)
+        reported.append(PriorityBacklog("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, is_starving))
+    return tuple(reported)
 
 
 def _applications() -> tuple[ApplicationLoad, ...]:

@@ -84,12 +84,12 @@ def test_tasks_that_their_key_holds_back_are_backlog_but_not_starving(hold: dict
     assert starving(tenant) == [0]
 
 
-@pytest.mark.parametrize("short_queue", [0, 100], ids=["long queue", "short queue"])
+@pytest.mark.parametrize("long_queue", [0, 100], ids=["long queue", "short queue"])
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
 def test_a_paused_key_does_not_hide_that_other_tasks_starve(
-    policy: str, short_queue: int, database: None, monkeypatch: pytest.MonkeyPatch
+    policy: str, long_queue: int, database: None, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(statistics, "SHORT_QUEUE", short_queue)
+    monkeypatch.setattr(statistics, "LONG_QUEUE", long_queue)
     monkeypatch.setattr(statistics, "SEEK_ROWS", 1)
     tenant = make_tenant(policy=policy)
     f.set_key(tenant, "a", paused=True)
@@ -103,7 +103,6 @@ def test_a_paused_key_does_not_hide_that_other_tasks_starve(
 def test_a_starving_priority_is_found_without_reading_the_backlog_of_another_one(
     policy: str, database: None, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(statistics, "SHORT_QUEUE", 0)
     monkeypatch.setattr(statistics, "FRONT_ROWS", 5)
     monkeypatch.setattr(statistics, "LONG_QUEUE", 0)
     tenant = make_tenant(policy=policy)

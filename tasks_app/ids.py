@@ -5,6 +5,8 @@ import re
 import threading
 
 NO_ID = "0" * 32  # It is never issued, so no object has it.
+LEAD_US = 2_000_000  # The time in an id is at most this far ahead of the clock (see `new_id`).
+_TIME_DIGITS = 16  # The rest of an id is random.
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _lock = threading.Lock()
 _last = 0
@@ -37,6 +39,11 @@ def id_floor(at_us: int) -> str:
     """The smallest id that `new_id` can make at `at_us`: a bound for ranges over primary keys."""
     stamp = at_us * 4096 // 1000
     return f"{(stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64:032x}"
+
+
+def masked(identity: str, digit: str) -> str:
+    """Keeps an id's time and fills its random part with `digit`, for a cursor that must not reveal the id."""
+    return identity[:_TIME_DIGITS].ljust(len(identity), digit)
 
 
 def time_of(identity: str) -> int:

@@ -5,7 +5,6 @@ from typing import Any
 from django.contrib import admin
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.utils.html import format_html
 from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
@@ -45,7 +44,7 @@ _TONES = {IntentState.SUBMITTED: "success", IntentState.UNKNOWN: "warning", Inte
 
 def state_badge(intent: OperationIntent) -> str:
     state = IntentState(intent.state)
-    return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', _TONES.get(state, "neutral"), state.label)
+    return columns.badge(_TONES.get(state, "neutral"), state.label)
 
 
 def _lists_all(request: HttpRequest) -> bool:

@@ -28,7 +28,13 @@ from lifecycle_app.telemetry import logger
 from lifecycle_app.upstream import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal, upstream_limiter
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_transaction, violated
+from tasks_app.databases.transactions import (
+    CommitOutcomeUnknown,
+    Tx,
+    run_idempotent_transaction,
+    run_transaction,
+    violated,
+)
 from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
@@ -221,7 +227,7 @@ class Generation:
             crash_points.point("lifecycle.create.before_refused")
             return True
 
-        is_recorded = run_transaction(run, on_unknown=lambda: run_transaction(run))
+        is_recorded = run_idempotent_transaction(run)
         crash_points.point("lifecycle.create.refused")
         if not is_recorded:
             raise FailedPrecondition(_RESOLVED_OTHERWISE)
@@ -269,7 +275,7 @@ class Generation:
                 transitions.release(tx, intent, AuditContext(self.actor, "operation.release"))
             crash_points.point("lifecycle.create.before_released")
 
-        run_transaction(run, on_unknown=lambda: run_transaction(run))
+        run_idempotent_transaction(run)
 
     def _locked(self, *states: IntentState) -> OperationIntent | None:
         return transitions.lock_generation(self.namespace_id, self.gid, self.operation_id, states)

@@ -12,7 +12,7 @@ from lifecycle_app.domain import transitions
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import IntentState
 from tasks_app.databases.index_hints import Opaque, using_index
-from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
 
@@ -130,7 +130,7 @@ def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite,
             namespace_id=namespace_id, gid=gid, requester=requester, defaults={"created_at": to_datetime(tx.now_us)}
         )
 
-    return run_transaction(run, on_unknown=lambda: run_transaction(run))
+    return run_idempotent_transaction(run)
 
 
 def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
@@ -139,7 +139,7 @@ def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
         transitions.lock_intent(namespace_id, gid)
         Favorite.objects.of(namespace_id, gid).filter(requester=requester).delete()
 
-    run_transaction(run, on_unknown=lambda: run_transaction(run))
+    run_idempotent_transaction(run)
 
 
 def _unsaved_intent(task: LifecycleTask) -> OperationIntent:

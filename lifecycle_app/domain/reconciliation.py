@@ -23,7 +23,7 @@ from lifecycle_app.states import DECISIONS, Decision, DisplayStatus, IntentState
 from lifecycle_app.upstream import LookupResult, Upstream
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, require_own_namespace
 from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, RevisionConflict, Unavailable
@@ -149,7 +149,7 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
         crash_points.point("lifecycle.lookup.before_commit")
 
     # At worst, a repeat puts the answer in the evidence twice.
-    run_transaction(run, on_unknown=lambda: run_transaction(run))
+    run_idempotent_transaction(run)
     crash_points.point("lifecycle.lookup.committed")
     return looked_up
 

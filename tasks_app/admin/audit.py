@@ -21,6 +21,7 @@ from tasks_app.admin.display import columns
 from tasks_app.admin.display.columns import clipped
 from tasks_app.admin.display.json_viewer import with_member_hidden
 from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.links import link_to
 from tasks_app.admin.lists import export, filters
 from tasks_app.admin.lists.paging import mark_indexed
 from tasks_app.admin.lists.search import actor_named
@@ -148,10 +149,7 @@ def reference_links(request: HttpRequest, references: Iterable[Reference]) -> di
         # The model admin's queryset has only the rows of the user's tenants.
         rows = page.get_queryset(request).filter(pk__in=ids_by_type[object_type]).order_by()
         for pk, name in rows.values_list("pk", name_lookup):
-            address = page.address("change", pk)
-            found[object_type, str(pk)] = format_html(
-                '<a class="orbit-link" href="{}">{}</a>', address, clipped(name or pk)
-            )
+            found[object_type, str(pk)] = link_to(page.address("change", pk), clipped(name or pk))
     return found
 
 

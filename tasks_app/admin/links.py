@@ -1,4 +1,4 @@
-"""Keeps pages from linking to objects that the user may not view."""
+"""Builds links and the addresses of tasks, and keeps pages from linking to objects that the user may not view."""
 
 from typing import Any
 
@@ -23,5 +23,16 @@ def link(context: template.RequestContext, content: SafeString, model: str, pk: 
     """`{% link "tasks_app.queue" queue.pk %}text{% endlink %}` links to the object if the user may view it."""
     if not may_view(context.request, apps.get_model(model)):
         return content
-    address = reverse(f"admin:{model.replace('.', '_')}_change", args=[pk])
+    return link_to(reverse(f"admin:{model.replace('.', '_')}_change", args=[pk]), content)
+
+
+def link_to(address: str, content: object) -> SafeString:
     return format_html('<a class="orbit-link" href="{}">{}</a>', address, content)
+
+
+def task_address(task_id: str) -> str:
+    return reverse("admin:tasks_app_task_change", args=[task_id])
+
+
+def task_list_address(**filters: str) -> str:
+    return reverse("admin:tasks_app_task_changelist", query=filters)

@@ -57,8 +57,8 @@ def open_object(required: Schema, optional: Schema | None = None) -> Schema:
     return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
 
 
-def exact_object(required: Schema, optional: Schema | None = None) -> Schema:
-    return {**open_object(required, optional), "additionalProperties": False}
+def exact_object(required: Schema) -> Schema:
+    return {**open_object(required), "additionalProperties": False}
 
 
 def nullable(schema: Schema) -> Schema:

@@ -8,12 +8,12 @@ from urllib.parse import urlencode
 from django.core.paginator import Paginator
 from django.db.models import QuerySet, Sum
 from django.http import HttpRequest
-from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.access import application_ids, filter_by_tenant
 from tasks_app.admin.dashboard.charts import COLUMNS, COUNTS, NO_VALUE, WAITS, cells, charts, wait_text
 from tasks_app.admin.forms.actions import StrOrPromise
+from tasks_app.admin.links import task_list_address
 from tasks_app.domain.reports import attention, statistics, throughput
 from tasks_app.domain.reports.attention import AGED_MAX, Tenants
 from tasks_app.domain.reports.throughput import Figures, ReportLine
@@ -195,7 +195,7 @@ def _drill_down_address(selection: Selection, line: ReportLine) -> str:
 def _tasks_address(selection: Selection, **filters: str) -> str:
     if selection.queue_id:
         filters["queue__queue_id__exact"] = selection.queue_id
-    return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode(filters)}"
+    return task_list_address(**filters)
 
 
 @dataclass(frozen=True)

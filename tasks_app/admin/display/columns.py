@@ -6,12 +6,12 @@ from typing import Any
 
 from django.contrib import admin
 from django.db.models import Model
-from django.urls import reverse
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
+from tasks_app.admin.links import task_address
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, process_now_us
 
 EMPTY = "–"
@@ -103,5 +103,5 @@ def task_link(task_id: str | None, handler: str | None) -> str:
     """`handler` is None if the task has been deleted."""
     if task_id is None or handler is None:
         return clipped(task_id)
-    address = reverse("admin:tasks_app_task_change", args=[task_id])
-    return format_html('<a class="orbit-task-link" href="{}">{}</a>', address, two_lines(handler, task_id))
+    lines = two_lines(handler, task_id)
+    return format_html('<a class="orbit-task-link" href="{}">{}</a>', task_address(task_id), lines)

@@ -4,11 +4,10 @@ A fairness key has a row only while it has settings or state of its own, so its 
 name. The name is encoded in hex, because browsers and proxies rewrite paths that contain slashes or dots.
 """
 
-from urllib.parse import urlencode
-
 from django.urls import reverse
 from django.utils.translation import gettext as _
 
+from tasks_app.admin.links import task_list_address
 from tasks_app.contract.declarations import printable_fault
 from tasks_app.ids import is_id
 from tasks_app.limits import NAME_LENGTH_MAX
@@ -41,12 +40,9 @@ def page(queue_id: str, key: str) -> str:
 
 
 def tasks(queue_id: str, key: str) -> str:
-    return reverse("admin:tasks_app_task_changelist") + _task_filters(queue_id, key)
+    return task_list_address(queue__queue_id__exact=queue_id, fairness_key=key)
 
 
 def cancellation(queue_id: str, key: str) -> str:
-    return reverse("admin:tasks_app_bulk", args=["cancel"]) + _task_filters(queue_id, key)
-
-
-def _task_filters(queue_id: str, key: str) -> str:
-    return f"?{urlencode({'queue__queue_id__exact': queue_id, 'fairness_key': key})}"
+    filters = {"queue__queue_id__exact": queue_id, "fairness_key": key}
+    return reverse("admin:tasks_app_bulk", args=["cancel"], query=filters)

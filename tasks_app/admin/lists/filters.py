@@ -168,12 +168,9 @@ class HeldFilter(OnlyFilter):
         return queryset.filter(held_until__gt=database_now_us())
 
 
-class DeletedFilter(admin.SimpleListFilter):
+class DeletedFilter(OnlyFilter):
     title = _("Deleted")
     parameter_name = "deleted"
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return [("1", _("Yes"))]
 
     def choices(self, changelist: Any) -> Iterator[Any]:
         default, *others = super().choices(changelist)

@@ -24,8 +24,7 @@ from tasks_app.admin.display.columns import keep_last_day_in_utc, relative_text
 from tasks_app.databases.index_hints import PRIMARY, using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.fields import AsciiField
-from tasks_app.ids import is_id
-from tasks_app.instants import US_PER_MS
+from tasks_app.ids import is_id, masked, time_of
 
 AFTER: Final = "_after"
 BEFORE: Final = "_before"
@@ -34,7 +33,6 @@ SEARCH_MODE: Final = "_by"
 SCANNED_ROWS_MAX: Final = 20_000
 CANDIDATES_MAX: Final = 5_000
 BATCH_ROWS: Final = 500
-_ID_TIME_DIGITS: Final = 16  # the rest of an ID is random
 
 _COMPARISONS: Final = frozenset({"exact", "in", "gt", "gte", "lt", "lte", "isnull"})
 _TEXT_LOOKUPS: Final = frozenset(
@@ -360,15 +358,14 @@ def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool)
     boundary: Any = keys[last_scanned_row].first()
     if scanned.has_other_tenants and is_id(boundary):
         # The boundary appears in links, so it must not be another tenant's ID.
-        # It keeps its time, and its random part becomes the last value in the direction of the scan.
-        return boundary[:_ID_TIME_DIGITS].ljust(len(boundary), "f" if ascending else "0")
+        # Its random part becomes the last value in the direction of the scan.
+        return masked(boundary, "f" if ascending else "0")
     return boundary
 
 
 def _creation_time(key: Any, now_us: int) -> str | None:
-    # In a UUIDv7, the first 12 hex digits are the time in milliseconds, and the next one is the version.
-    is_uuid7 = is_id(key) and key[12] == "7"
-    return relative_text(int(key[:12], 16) * US_PER_MS, now_us) if is_uuid7 else None
+    is_uuid7 = is_id(key) and key[12] == "7"  # This digit is the version.
+    return relative_text(time_of(key), now_us) if is_uuid7 else None
 
 
 def _remove_parameters(request: HttpRequest, *names: str) -> None:

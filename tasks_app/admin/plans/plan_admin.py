@@ -8,7 +8,6 @@ from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import reverse
-from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
@@ -188,7 +187,7 @@ class PlanAdmin(CreatingAdmin):
             tone, label = "neutral", _("Deleted")
         elif plan.removed:
             tone, label = "neutral", _("Removed")
-        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+        return columns.badge(tone, label)
 
     @admin.display(description=_("Schedule"))
     def schedule(self, plan: Any) -> str:

@@ -49,6 +49,7 @@ from tasks_app.states import RetryMode, Steps, TaskState
 FORM_TASKS_MAX: Final = 5000
 FORM_SECONDS_MAX: Final = 3600
 SALT: Final = "orbit.admin.bulk"
+ALREADY_SENT: Final = _("This form was already sent with other values. Review the selection again.")
 SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
 _RISK_COLUMNS: Final = ("steps", "retry_mode", "attempts")  # these tell whether a replay could repeat a side effect
@@ -163,14 +164,9 @@ class BulkSelectionPages(OrbitModelAdmin):
         listing = selected_list(self, request)
         if request.method != "POST":
             return self._select(request, listing, verb)
-        try:
-            signed = request.POST.get("drawn", "")
-            selection = Selection(*signing.loads(signed, salt=_salt(request), max_age=FORM_SECONDS_MAX))
-        except signing.SignatureExpired:
-            messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
+        if (signed := signed_selection(request, _salt(request))) is None:
             return self._select(request, listing, verb)
-        except signing.BadSignature:
-            raise PermissionDenied from None
+        selection = Selection(*signed)
         # A large selection is read again with this request's filters, so they must be the ones that were signed.
         is_same_filter = not _is_large(selection) or selection.query == request.GET.urlencode()
         if (selection.user, selection.verb) != (operator.name, verb.value) or not is_same_filter:
@@ -183,9 +179,7 @@ class BulkSelectionPages(OrbitModelAdmin):
                     return redirect(f"{self.address('changelist')}?{list_query(request)}")
                 return to_operation(request, bulk_id)
             except IdempotencyConflict:
-                messages.warning(
-                    request, _("This form was already sent with other values. Review the selection again.")
-                )
+                messages.warning(request, ALREADY_SENT)
                 return self._select(request, listing, verb)
             except OrbitError as error:
                 messages.error(request, error_messages.explain(error))
@@ -347,6 +341,17 @@ def read_selected(
         if task["task_id"] in first_ids:
             samples.append((task["task_id"], calls.call(task["handler__handler"], payload)))
     return rows, sorted(samples)
+
+
+def signed_selection(request: HttpRequest, salt: str) -> list[Any] | None:
+    """Returns the fields of the selection that was sent, or warns and returns None if its page has expired."""
+    try:
+        return list(signing.loads(request.POST.get("drawn", ""), salt=salt, max_age=FORM_SECONDS_MAX))
+    except signing.SignatureExpired:
+        messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
+        return None
+    except signing.BadSignature:
+        raise PermissionDenied from None
 
 
 def _salt(request: HttpRequest) -> str:

@@ -11,7 +11,6 @@ from enum import StrEnum
 from typing import Any, ClassVar, Final, cast
 
 from django import forms
-from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
@@ -26,11 +25,11 @@ from tasks_app.admin.forms.actions import (
     ReasonForm,
     StrOrPromise,
 )
+from tasks_app.admin.links import task_address
 from tasks_app.admin.task_actions.task_forms import (
     BoundedJson,
     check_priority,
     guarded,
-    indent_stored_json,
     is_dead_letter,
     lacks_celery_message,
     listed,
@@ -195,7 +194,7 @@ def _replay(
         actor=operator.actor,
     )
     message = _("The task was replayed as task %(task)s.") % {"task": receipt.task_id}
-    return Outcome(message, address=reverse("admin:tasks_app_task_change", args=[receipt.task_id]))
+    return Outcome(message, address=task_address(receipt.task_id))
 
 
 def _edit_and_replay(operator: Operator, task: Task, data: FormData) -> Outcome:
@@ -227,12 +226,13 @@ class EditAndReplayForm(ReplayForm):
 
     def prepare(self) -> None:
         super().prepare()
-        indent_stored_json(self, "payload", self.target.payload)
+        payload = cast(BoundedJson, self.fields["payload"])
+        # If the form is being shown again, its initial value has the operator's edits.
+        self.initial["payload"] = payload.edit(self.target.payload, shown=self.initial.get("payload"))
         self._format = _call_format(self.target.payload)
         if self._format is not None:
-            self.fields["payload"].help_text = _("The task’s arguments are in args and kwargs. Edit only those values.")
+            payload.help_text = _("The task’s arguments are in args and kwargs. Edit only those values.")
         if self.target.unique_key is not None:
-            payload = self.fields["payload"]
             payload.help_text = sentences(payload.help_text, fields.UniqueKey.removal_notice)
         if not self.is_bound:
             del self.fields["other_format"]

@@ -24,10 +24,11 @@ from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.bulk_selection import (
-    FORM_SECONDS_MAX,
+    ALREADY_SENT,
     FORM_TASKS_MAX,
     read_selected,
     selected_list,
+    signed_selection,
     to_confirmation,
     to_operation,
 )
@@ -115,9 +116,7 @@ class ResolveSelectionPage(OrbitModelAdmin):
             try:
                 return to_operation(request, _store(request, form))
             except IdempotencyConflict:
-                messages.warning(
-                    request, _("This form was already sent with other values. Review the selection again.")
-                )
+                messages.warning(request, ALREADY_SENT)
                 form = None
             except OrbitError as error:
                 messages.error(request, error_messages.explain(error))
@@ -147,13 +146,9 @@ def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyFor
 
 
 def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
-    try:
-        selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
-    except signing.SignatureExpired:
-        messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
+    if (signed := signed_selection(request, SALT)) is None:
         return None
-    except signing.BadSignature:
-        raise PermissionDenied from None
+    selection = Selection(*signed)
     if selection.user != operator_of_request(request).name:
         raise PermissionDenied
     return ResolveManyForm(request.POST, request=request, selection=selection)

@@ -5,7 +5,6 @@ from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from django import forms
-from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
@@ -15,6 +14,7 @@ from tasks_app.admin.base import CreateForm, CreatingAdmin
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome
 from tasks_app.admin.forms.fields import Seconds
+from tasks_app.admin.links import task_address
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,
     BoundedJson,
@@ -219,7 +219,7 @@ def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
     # This must come first, because accepting the task makes its handler known.
     warning = new_handler_warning(principal.namespace_id, request)
     receipt = accept(principal, Submission(key, request, digest(request, principal.policy), operator.actor)).receipt
-    page = reverse("admin:tasks_app_task_change", args=[receipt.task_id])
+    page = task_address(receipt.task_id)
     if receipt.deduplicated:
         return Outcome(_("This task was already submitted. No second task was created."), address=page, is_warning=True)
     return Outcome(sentences(_("The task was submitted."), warning), address=page, is_warning=bool(warning))

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from django import forms
 from django.db.models import QuerySet
@@ -76,12 +76,6 @@ class BoundedJson(fields.Json):
         # An indented text must be compacted, because lists and searches recognize a Celery message by a piece of its
         # compact text. A text on one line is kept as the operator typed it.
         return compacted if "\n" in text else text
-
-
-def indent_stored_json(form: forms.Form, name: str, stored: str) -> None:
-    """Indents the stored document, or the operator's edits if the form is being shown again."""
-    field = cast(BoundedJson, form.fields[name])
-    form.initial[name] = field.edit(stored, shown=form.initial.get(name))
 
 
 def check_priority(priority: int | None, namespace: Namespace) -> None:

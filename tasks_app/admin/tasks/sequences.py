@@ -2,12 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import urlencode
 
 from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.access import application_ids, has_one_namespace
@@ -15,6 +13,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls
 from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.links import task_list_address
 from tasks_app.admin.lists.paging import SEARCH_MODE
 from tasks_app.admin.tasks.reasons import held_back_by, suspended_ids
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
@@ -75,11 +74,11 @@ def sequence_tab(namespace_id: str, key: str, query: Mapping[str, Any], *, may_r
     page = Paginator(in_order, ROWS_PER_PAGE).get_page(query.get("page"))
     rows = _rows(list(page), may_read=may_read)
     numbered = enumerate(page, page.start_index())
-    search = urlencode({"q": key, SEARCH_MODE: SEQUENCE_MODE, "namespace__namespace_id__exact": namespace_id})
+    search = {"q": key, SEARCH_MODE: SEQUENCE_MODE, "namespace__namespace_id__exact": namespace_id}
     return {
         "page": page,
         "rows": [(number, rows[task_id]) for number, task_id in numbered if task_id in rows],
-        "search_address": f"{reverse('admin:tasks_app_task_changelist')}?{search}",
+        "search_address": task_list_address(**search),
     }
 
 

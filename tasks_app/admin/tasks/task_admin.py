@@ -14,7 +14,7 @@ from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.links import may_view
 from tasks_app.admin.lists import filters
-from tasks_app.admin.task_actions.available import ACTIONS
+from tasks_app.admin.task_actions import cancel_actions, replay_actions, resolve_actions, wake_actions
 from tasks_app.admin.task_actions.bulk_selection import BulkSelectionPages
 from tasks_app.admin.task_actions.submit import SubmitPage
 from tasks_app.admin.tasks.sequences import HaltedSequencePages
@@ -62,7 +62,14 @@ class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages,
     """`UnknownOutcomePages` must come before `DeadLetterPages`, whose `bulk/<action>/` also matches `bulk/resolve/`."""
 
     actions = ("resolve_selected", "replay_selected", "dismiss_selected", "run_now_selected", "cancel_selected")
-    object_actions = ACTIONS
+    object_actions = (  # in the order of their buttons
+        *resolve_actions.ACTIONS,
+        *resolve_actions.CORRECTION_ACTIONS,
+        *wake_actions.SIGNAL_ACTIONS,
+        *replay_actions.ACTIONS,
+        *wake_actions.RUN_NOW_ACTIONS,
+        *cancel_actions.ACTIONS,
+    )
 
 
 class _TaskRecordAdmin(OrbitModelAdmin):

@@ -11,14 +11,12 @@ their IDs page by page, narrowed by the other filters.
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
-from urllib.parse import urlencode
 
 from django import forms
 from django.core.exceptions import PermissionDenied
 from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import IsNull
 from django.http import HttpRequest
-from django.urls import reverse
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext
@@ -29,6 +27,7 @@ from tasks_app.admin.access import TenantRelatedFilter, application_ids, namespa
 from tasks_app.admin.display import key_links
 from tasks_app.admin.display.labels import state_label
 from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.links import task_list_address
 from tasks_app.admin.lists import search
 from tasks_app.admin.lists.filters import (
     ConditionFilter,
@@ -49,7 +48,7 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.core.records import tags
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
-from tasks_app.ids import id_floor, is_id
+from tasks_app.ids import LEAD_US, id_floor, is_id
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, Namespace, Queue, Task, TaskTag
 from tasks_app.states import LEASED, UNFINISHED, Lane, TaskState
@@ -57,7 +56,6 @@ from tasks_app.states import LEASED, UNFINISHED, Lane, TaskState
 LONG_SECONDS: Final = 600
 PAYLOAD_RANGE_SECONDS: Final = 86_400
 _KEY_INDEX: Final = "task_of_fairness_key"
-_ID_LEAD_US: Final = 2 * US_PER_SECOND
 
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
@@ -287,7 +285,7 @@ class CreatedBeforeFilter(_TimeFilter):
 
     def bound(self, request: HttpRequest, at_us: int) -> Q:
         # The time in an ID can be later than `created_at`, so the range of IDs is wider, and only limits the scan.
-        return within_keys(request, Q(pk__lt=id_floor(at_us + _ID_LEAD_US))) & Q(created_at__lt=at_us)
+        return within_keys(request, Q(pk__lt=id_floor(at_us + LEAD_US))) & Q(created_at__lt=at_us)
 
 
 def _created_from(request: HttpRequest, at_us: int) -> Q:
@@ -404,9 +402,6 @@ def tag_entries(namespaces: Sequence[str], tag: str) -> QuerySet[TaskTag]:
 def tag_links(task: Task) -> str:
     if not (names := decode_tags(task.tags)):
         return ""
-    address = reverse("admin:tasks_app_task_changelist")
-    link = '<a class="orbit-tag" href="{0}?{1}" title="{2}">{2}</a>'
-    tag_links = format_html_join(
-        " ", link, ((address, urlencode({TagFilter.parameter_name: tag}), tag) for tag in names)
-    )
-    return format_html('<span class="orbit-tags">{}</span>', tag_links)
+    link = '<a class="orbit-tag" href="{0}" title="{1}">{1}</a>'
+    links = format_html_join(" ", link, ((task_list_address(tag=tag), tag) for tag in names))
+    return format_html('<span class="orbit-tags">{}</span>', links)

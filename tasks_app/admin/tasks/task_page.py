@@ -18,17 +18,14 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls, key_links
 from tasks_app.admin.display.columns import shortened
 from tasks_app.admin.display.json_viewer import SHOWN_CHARACTERS_MAX, Excerpt, excerpt, highlighted
+from tasks_app.admin.links import task_address
 from tasks_app.admin.lists.json_search import HAS_SHOWN_PAYLOAD
-from tasks_app.admin.task_actions.available import (
-    RETRY_OR_REPLAY,
-    answered_steps,
-    example_result,
-    is_dead_letter,
-    open_step,
-)
+from tasks_app.admin.task_actions.replay_actions import RETRY_OR_REPLAY
+from tasks_app.admin.task_actions.resolve_actions import answered_steps, example_result
+from tasks_app.admin.task_actions.task_forms import is_dead_letter, open_step
 from tasks_app.admin.tasks import reasons, sequences, task_filters, task_tabs
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
-from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge, task_address
+from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
 from tasks_app.admin.tasks.task_tabs import Children
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.contract.celery_calls import hides_arguments, shown_payload

@@ -11,7 +11,7 @@ from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.display.columns import EMPTY, shortened
-from tasks_app.admin.task_actions.available import is_dead_letter
+from tasks_app.admin.task_actions.task_forms import is_dead_letter
 from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.instants import duration_text, from_datetime
 from tasks_app.models import Attempt, Task
@@ -52,10 +52,6 @@ def state_text(task: Task, *, is_suspended: bool = False) -> str:
     if task.state == TaskState.FAILED and not is_dead_letter(task):
         return str(_("Failed, replayed") if task.replayed_as else _("Failed, dismissed"))
     return str(task.get_state_display())
-
-
-def task_address(task_id: str) -> str:
-    return reverse("admin:tasks_app_task_change", args=[task_id])
 
 
 def document_address(task_id: str, name: str, row_id: str | None = None) -> str:

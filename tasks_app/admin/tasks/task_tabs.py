@@ -18,8 +18,9 @@ from django.utils.translation import gettext_lazy
 
 from tasks_app.admin.display import calls
 from tasks_app.admin.display.labels import state_label
+from tasks_app.admin.links import task_address
 from tasks_app.admin.tasks.reasons import phrases, suspended_ids
-from tasks_app.admin.tasks.task_summary import error_summary, run_time_text, state_badge, task_address, with_run_time
+from tasks_app.admin.tasks.task_summary import error_summary, run_time_text, state_badge, with_run_time
 from tasks_app.contract import celery_calls
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.workflows import step_records

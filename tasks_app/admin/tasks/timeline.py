@@ -18,13 +18,13 @@ from django.utils.translation import gettext as _
 
 from tasks_app.admin.display.columns import exact_time, shortened
 from tasks_app.admin.display.json_viewer import Excerpt, excerpt
+from tasks_app.admin.links import task_address
 from tasks_app.admin.tasks.reasons import suspended_ids
 from tasks_app.admin.tasks.task_summary import (
     ERROR_SHOWN_MAX,
     document_address,
     error_message,
     state_text,
-    task_address,
 )
 from tasks_app.admin.tasks.task_tabs import Children, child_caption, children_address
 from tasks_app.domain.controls import run_now

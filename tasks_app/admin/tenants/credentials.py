@@ -9,7 +9,6 @@ from django import forms
 from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.utils.html import format_html
 from django.utils.http import urlencode
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
@@ -274,7 +273,7 @@ class CredentialAdmin(CreatingAdmin):
 
     @admin.display(description=_("Status"))
     def status(self, credential: Credential) -> str:
-        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', *_status_of(credential))
+        return columns.badge(*_status_of(credential))
 
     def panel(self, target: Credential, operator: Operator) -> dict[str, Any]:
         scope = Queue.objects.filter(credentialqueue__credential_id=target.credential_id).order_by("name")

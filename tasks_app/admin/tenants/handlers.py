@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlencode
 
 from django.contrib import admin
 from django.core.paginator import Paginator
@@ -17,6 +16,7 @@ from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration
 from tasks_app.admin.dashboard.overview import PERIODS
 from tasks_app.admin.display import columns
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise
+from tasks_app.admin.links import task_list_address
 from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import throughput
@@ -134,8 +134,7 @@ def table_context(request: HttpRequest) -> dict[str, object]:
 
 
 def tasks_address(namespace_id: str, name: str) -> str:
-    query = {"namespace__namespace_id__exact": namespace_id, "handler_name": name}
-    return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode(query)}"
+    return task_list_address(namespace__namespace_id__exact=namespace_id, handler_name=name)
 
 
 def _cells(function: Function, period: throughput.Period) -> list[Cell]:

@@ -6,8 +6,6 @@ from typing import Any, ClassVar, Final
 from django import forms
 from django.contrib import admin
 from django.http import HttpRequest
-from django.urls import reverse
-from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
@@ -18,6 +16,7 @@ from tasks_app.admin.dashboard.charts import charts, short_duration
 from tasks_app.admin.display import columns
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.links import link_to, task_list_address
 from tasks_app.admin.lists import filters
 from tasks_app.admin.tasks import reasons
 from tasks_app.admin.tenants import key_summary, limit_forms
@@ -251,7 +250,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
             tone, text = "info", _("On hold")
         if queue.deleted_at is not None:
             tone, text = "neutral", _("Deleted")
-        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, text)
+        return columns.badge(tone, text)
 
     @admin.display(description=_("Due"))
     def due(self, queue: Any) -> str:
@@ -279,7 +278,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         count = self.retrying(queue)
         if not queue.waits.retrying:
             return count
-        return format_html('<a class="orbit-link" href="{}">{}</a>', _retrying_address(queue), count)
+        return link_to(_retrying_address(queue), count)
 
     @admin.display(description=_("Running / limit"))
     def running_tasks(self, queue: Queue) -> str:
@@ -328,7 +327,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
 
 def _retrying_address(queue: Queue) -> str:
-    return f"{reverse('admin:tasks_app_task_changelist')}?question=retrying&queue__queue_id__exact={queue.pk}"
+    return task_list_address(question="retrying", queue__queue_id__exact=queue.pk)
 
 
 def _setting_rows(queue: Queue) -> list[tuple[StrOrPromise, Any]]:

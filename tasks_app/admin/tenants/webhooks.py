@@ -10,12 +10,11 @@ from urllib.parse import urlsplit
 from django import forms
 from django.contrib import admin
 from django.db.models import Q
-from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminTextInputWidget
 
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.display import error_messages
+from tasks_app.admin.display import columns, error_messages
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.lists.filters import OnlyFilter
@@ -190,7 +189,7 @@ class WebhookAdmin(OrbitModelAdmin):
         tone, label = ("success", _("Active")) if hook.failing_since is None else ("danger", _("Failing"))
         if hook.paused_at is not None:
             tone, label = "warning", _("Paused")
-        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+        return columns.badge(tone, label)
 
     def panel(self, target: Webhook, operator: Operator) -> dict[str, Any]:
         recent = [Delivery(**stored) for stored in json.loads(target.recent)]

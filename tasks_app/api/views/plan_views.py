@@ -6,7 +6,7 @@ the next sync brings their options (`refreshes`).
 """
 
 from dataclasses import asdict
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from django.http import HttpResponse
@@ -124,7 +124,12 @@ def _definition(principal: Principal, holder: JsonNode) -> PlanDefinition:
     return with_queue_id(principal, read_definition(holder.members()["definition"]))
 
 
-class Plans(Endpoint):
+class PlanEndpoint(Endpoint):
+    def respond_with_plan(self, plan: plans.PlanView, **options: Any) -> HttpResponse:
+        return self.respond({"plan": documents.visible_plan(self.principal, plan)}, **options)
+
+
+class Plans(PlanEndpoint):
     @operation(
         "create_plan",
         action=Action.PLANS_MANAGE,
@@ -141,9 +146,7 @@ class Plans(Endpoint):
         name, definition = self.body(PlanRequest).name, _definition(self.principal, self.document)
         created = plans.create(self.principal, name, definition, actor=self.actor)
         location = f"/v1/plans/{created.plan.plan_id}"
-        return self.respond(
-            {"plan": documents.visible_plan(self.principal, created)}, status=201, headers={"Location": location}
-        )
+        return self.respond_with_plan(created, status=201, headers={"Location": location})
 
     @operation(
         "list_plans",
@@ -166,7 +169,7 @@ class Plans(Endpoint):
         )
 
 
-class PlansSet(Endpoint):
+class PlansSet(PlanEndpoint):
     @operation(
         "set_plan",
         action=Action.PLANS_MANAGE,
@@ -183,7 +186,7 @@ class PlansSet(Endpoint):
         body, definition = self.body(PlanSetRequest), _definition(self.principal, self.document)
         own_options = None if body.own_options is None else set(body.own_options)
         plan = editing.set_by_name(self.principal, body.name, definition, actor=self.actor, own_options=own_options)
-        return self.respond({"plan": documents.visible_plan(self.principal, plans.get(self.principal, plan.plan_id))})
+        return self.respond_with_plan(plans.get(self.principal, plan.plan_id))
 
 
 class PlansDelete(Endpoint):
@@ -249,7 +252,7 @@ class PlansSync(Endpoint):
         return self.respond({"sync": document})
 
 
-class Plan(Endpoint):
+class Plan(PlanEndpoint):
     @operation(
         "get_plan",
         action=Action.PLANS_READ,
@@ -258,7 +261,7 @@ class Plan(Endpoint):
         responses={200: Returns(_PLAN, "The current plan.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
-        return self.respond({"plan": documents.visible_plan(self.principal, plans.get(self.principal, plan_id))})
+        return self.respond_with_plan(plans.get(self.principal, plan_id))
 
     @operation(
         "delete_plan",
@@ -273,7 +276,7 @@ class Plan(Endpoint):
     )
     def delete(self, request: Request, plan_id: str) -> HttpResponse:
         deletion.delete_plan(self.principal, plan_id, actor=self.actor)
-        return self.respond({"plan": documents.visible_plan(self.principal, plans.get(self.principal, plan_id))})
+        return self.respond_with_plan(plans.get(self.principal, plan_id))
 
 
 class PlanVersions(Endpoint):
@@ -333,7 +336,7 @@ class PlanFirings(Endpoint):
         )
 
 
-class PlanActivate(Endpoint):
+class PlanActivate(PlanEndpoint):
     @operation(
         "activate_plan",
         action=Action.PLANS_MANAGE,
@@ -348,10 +351,10 @@ class PlanActivate(Endpoint):
         plan = plans.activate(
             self.principal, plan_id, version=body.version, revision=int(body.revision), actor=self.actor
         )
-        return self.respond({"plan": documents.visible_plan(self.principal, plan)})
+        return self.respond_with_plan(plan)
 
 
-class PlanPause(Endpoint):
+class PlanPause(PlanEndpoint):
     @operation(
         "pause_plan",
         action=Action.PLANS_MANAGE,
@@ -365,10 +368,10 @@ class PlanPause(Endpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.pause(self.principal, plan_id, note=self.body(PlanNote).note, actor=self.actor)
-        return self.respond({"plan": documents.visible_plan(self.principal, plan)})
+        return self.respond_with_plan(plan)
 
 
-class PlanResume(Endpoint):
+class PlanResume(PlanEndpoint):
     @operation(
         "resume_plan",
         action=Action.PLANS_MANAGE,
@@ -380,7 +383,7 @@ class PlanResume(Endpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.resume(self.principal, plan_id, note=self.body(PlanNote).note, actor=self.actor)
-        return self.respond({"plan": documents.visible_plan(self.principal, plan)})
+        return self.respond_with_plan(plan)
 
 
 class PlanTrigger(TaskEndpoint):

@@ -9,7 +9,7 @@ counter.
 
 import hmac
 import platform
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from django.conf import settings
@@ -73,10 +73,10 @@ class ObservationCollector(Collector):
         return []  # otherwise the registry would call collect() at import time
 
     def collect(self) -> Iterable[Metric]:
-        build = _gauge(
+        build = GaugeMetricFamily(
             "orbit_build_info",
             "Always 1; the labels give the Orbit version, Python version and database",
-            ("version", "python", "database"),
+            labels=("version", "python", "database"),
         )
         build.add_metric([VERSION, platform.python_version(), connections[DATABASE].vendor], 1)
         yield build
@@ -85,35 +85,31 @@ class ObservationCollector(Collector):
         except Error as error:
             telemetry.observation_unreadable(error)
             snapshot, is_readable = None, False
-        yield _unlabeled_gauge(
+        yield GaugeMetricFamily(
             "orbit_observation_readable",
             "1 if the latest observation could be read from the database",
             int(is_readable),
         )
         if snapshot is not None:
-            yield from _gauges(snapshot)
-
-
-def _gauges(snapshot: Observation) -> Iterable[Metric]:
-    yield from _observation_gauges(snapshot)
-    yield from _backlog_gauges(snapshot)
-    yield from _queue_gauges(snapshot)
-    yield from _application_gauges(snapshot)
-    yield from _attention_gauges(snapshot)
-    yield from _consistency_gauges(snapshot)
+            yield from _observation_gauges(snapshot)
+            yield from _backlog_gauges(snapshot)
+            yield from _queue_gauges(snapshot)
+            yield from _application_gauges(snapshot)
+            yield from _attention_gauges(snapshot)
+            yield from _consistency_gauges(snapshot)
 
 
 def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
-    yield _unlabeled_gauge(
+    yield GaugeMetricFamily(
         "orbit_observation_timestamp_seconds", "Time of the latest observation", snapshot.taken_at / US_PER_SECOND
     )
-    yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", snapshot.seconds)
-    yield _unlabeled_gauge(
+    yield GaugeMetricFamily("orbit_observation_seconds", "Duration of the latest observation", snapshot.seconds)
+    yield GaugeMetricFamily(
         "orbit_observation_queues_left_out",
         "Queues with unfinished tasks that the observation skipped",
         snapshot.left_out,
     )
-    yield _unlabeled_gauge(
+    yield GaugeMetricFamily(
         "orbit_observation_tasks_left_out",
         "Queued tasks in long queues that the observation did not count",
         snapshot.cut,
@@ -121,16 +117,18 @@ def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
-    waiting = _gauge(
+    waiting = GaugeMetricFamily(
         "orbit_backlog_tasks",
         "Due tasks that have not been claimed, by queue and priority",
-        (*QUEUE_LABELS, "priority"),
+        labels=(*QUEUE_LABELS, "priority"),
     )
-    oldest = _gauge(
-        "orbit_backlog_oldest_wait_seconds", "Wait of the oldest unclaimed due task", (*QUEUE_LABELS, "priority")
+    oldest = GaugeMetricFamily(
+        "orbit_backlog_oldest_wait_seconds", "Wait of the oldest unclaimed due task", labels=(*QUEUE_LABELS, "priority")
     )
-    starving = _gauge(
-        "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*QUEUE_LABELS, "priority")
+    starving = GaugeMetricFamily(
+        "orbit_starving",
+        "1 if the longest wait exceeds the starvation alert threshold",
+        labels=(*QUEUE_LABELS, "priority"),
     )
     for backlog in snapshot.tiers:
         labels = [backlog.application, backlog.namespace, backlog.queue, str(backlog.priority)]
@@ -138,17 +136,19 @@ def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
         oldest.add_metric(labels, backlog.oldest_seconds)
         starving.add_metric(labels, float(backlog.is_starving))
     yield from (waiting, oldest, starving)
-    yield _unlabeled_gauge(
+    yield GaugeMetricFamily(
         "orbit_starving_tiers", "Number of starving priorities across all queues", len(snapshot.starving)
     )
 
 
 def _queue_gauges(snapshot: Observation) -> Iterable[Metric]:
-    unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", QUEUE_LABELS)
-    running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", QUEUE_LABELS)
-    paused = _gauge("orbit_queue_paused", "1 if the queue is paused", QUEUE_LABELS)
-    scheduled = _gauge(
-        "orbit_queue_scheduled", "Tasks that are not due yet: delayed, or waiting for a retry", (*QUEUE_LABELS, "why")
+    unfinished = GaugeMetricFamily("orbit_queue_unfinished", "Unfinished tasks of a queue", labels=QUEUE_LABELS)
+    running = GaugeMetricFamily("orbit_queue_running", "Reserved or running tasks of a queue", labels=QUEUE_LABELS)
+    paused = GaugeMetricFamily("orbit_queue_paused", "1 if the queue is paused", labels=QUEUE_LABELS)
+    scheduled = GaugeMetricFamily(
+        "orbit_queue_scheduled",
+        "Tasks that are not due yet: delayed, or waiting for a retry",
+        labels=(*QUEUE_LABELS, "why"),
     )
     for queue in snapshot.queues:
         labels = [queue.application, queue.namespace, queue.queue]
@@ -161,8 +161,12 @@ def _queue_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _application_gauges(snapshot: Observation) -> Iterable[Metric]:
-    app_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
-    app_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
+    app_unfinished = GaugeMetricFamily(
+        "orbit_application_unfinished", "Unfinished tasks of an application", labels=("application",)
+    )
+    app_running = GaugeMetricFamily(
+        "orbit_application_running", "Reserved or running tasks of an application", labels=("application",)
+    )
     for application in snapshot.applications:
         app_unfinished.add_metric([application.name], application.unfinished)
         app_running.add_metric([application.name], application.running)
@@ -170,9 +174,11 @@ def _application_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _attention_gauges(snapshot: Observation) -> Iterable[Metric]:
-    attention = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
-    attention_age = _gauge(
-        "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",)
+    attention = GaugeMetricFamily(
+        "orbit_needs_person", "Items that need attention, by kind; capped at 1001", labels=("kind",)
+    )
+    attention_age = GaugeMetricFamily(
+        "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", labels=("kind",)
     )
     for need in snapshot.needs:
         attention.add_metric([need.kind], need.count)
@@ -181,28 +187,20 @@ def _attention_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _consistency_gauges(snapshot: Observation) -> Iterable[Metric]:
-    drift = _gauge(
+    drift = GaugeMetricFamily(
         "orbit_counter_drift",
         "Counter drift: queues compared with their tasks, applications with their queues",
-        ("counter",),
+        labels=("counter",),
     )
     for prefix, drifts in (("", snapshot.drifts), ("application_", snapshot.application_drifts)):
         drift.add_metric([f"{prefix}unfinished"], sum(off_by.unfinished for off_by in drifts))
         drift.add_metric([f"{prefix}running"], sum(off_by.running for off_by in drifts))
     yield drift
     if snapshot.check_at is not None and snapshot.check_faults is not None:
-        yield _unlabeled_gauge("orbit_check_faults", "Faults that the last orbit_check found", snapshot.check_faults)
-        yield _unlabeled_gauge(
+        yield GaugeMetricFamily("orbit_check_faults", "Faults that the last orbit_check found", snapshot.check_faults)
+        yield GaugeMetricFamily(
             "orbit_check_timestamp_seconds", "Time of the last orbit_check run", snapshot.check_at / US_PER_SECOND
         )
-
-
-def _gauge(name: str, text: str, labels: Sequence[str]) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, text, labels=labels)
-
-
-def _unlabeled_gauge(name: str, text: str, value: float) -> Metric:
-    return GaugeMetricFamily(name, text, value=value)
 
 
 disable_created_metrics()  # Each series of a counter would have a second one, with the time of its creation.

@@ -17,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from functools import partial
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 from django.db.models import Max, Min, Q, QuerySet
@@ -37,7 +38,6 @@ ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential 
 _STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
 _BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
 _COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # the most from event time to commit
-_ID_LEAD_US: Final = 2 * US_PER_SECOND  # The time in an ID can be this far ahead of the clock.
 _POSITION_MAX: Final = 2**63 - 1
 
 _US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
@@ -121,7 +121,7 @@ def start_now(namespace_id: str) -> Place:
     with reading() as tx:
         oldest = _unnumbered_ids(tx, namespace_id, 1)
     # If no older event is left without a position, the reader has nothing to skip, and needs no `since`.
-    has_history = bool(oldest) and oldest[0] < ids.id_floor(since + _ID_LEAD_US)
+    has_history = bool(oldest) and oldest[0] < ids.id_floor(since + ids.LEAD_US)
     return Place(last_position(namespace_id), since if has_history else 0)
 
 
@@ -146,7 +146,7 @@ def start_before_end(namespace_id: str, count: int) -> Place:
         skipped = tx.row(f"{_newest_sql(tx, 1)} OFFSET {count}", [namespace_id])
     if skipped is None:
         return Place(position)
-    since = min(ids.time_of(skipped[0]) - _ID_LEAD_US, committed_until())
+    since = min(ids.time_of(skipped[0]) - ids.LEAD_US, committed_until())
     return Place(position, since)
 
 
@@ -197,8 +197,7 @@ def _assign_positions_in(tx: Tx, namespace_id: str, since: int) -> int:
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
     table = f"orbit_event{tx.dialect.force_primary_key()}"
     updates = []
-    for first in range(0, len(positions), _STATEMENT_ROWS):
-        batch = positions[first : first + _STATEMENT_ROWS]
+    for batch in batched(positions, _STATEMENT_ROWS, strict=False):
         event_ids = [event_id for event_id, _ in batch]
         case, params = dialect.case_by_id("event_id", batch)
         where = f"event_id IN ({dialect.placeholders(event_ids)}) AND position IS NULL"

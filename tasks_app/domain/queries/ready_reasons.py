@@ -25,7 +25,7 @@ def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
     pauses = _pauses(ready)
     gates = _key_gates(ready)
     connected = wait_reasons.connected_workers(*{task.namespace_id for task in ready})
-    used_slots = wait_reasons.used_slots(connected or ())
+    slots = wait_reasons.used_slots(connected or ())
 
     reasons = {}
     for task in ready:
@@ -35,7 +35,7 @@ def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
         waiting = (
             wait_reasons.by_time(task, now_us)
             or wait_reasons.by_conditions(task, conditions)
-            or wait_reasons.by_slots(task, workers, used_slots)
+            or wait_reasons.by_slots(task, workers, slots)
         )
         if waiting is not None:
             reasons[task.pk] = waiting

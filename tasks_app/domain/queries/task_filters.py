@@ -9,7 +9,6 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Handler, ResourceKey
 from tasks_app.states import TaskState
 
@@ -174,8 +173,7 @@ def _add_creation_times(conditions: Conditions, wanted: TaskFilter) -> None:
         conditions.id_bounds.append((">=", ids.id_floor(max(0, wanted.created_from))))
         conditions.checked_per_task.append(("t.created_at >= %s", [wanted.created_from]))
     if wanted.created_to is not None:
-        latest_id_time = wanted.created_to + 2 * US_PER_SECOND  # IDs issued in quick succession can be a second ahead
-        conditions.id_bounds.append(("<", ids.id_floor(max(0, latest_id_time))))
+        conditions.id_bounds.append(("<", ids.id_floor(max(0, wanted.created_to + ids.LEAD_US))))
         conditions.checked_per_task.append(("t.created_at < %s", [wanted.created_to]))
     conditions.ordered_range.conditions.extend(conditions.id_conditions("t.task_id"))
 

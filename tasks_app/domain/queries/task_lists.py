@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from tasks_app import ids
 from tasks_app.contract.tag_index import ids_query
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
@@ -25,8 +26,6 @@ from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SCAN_ROWS, LIST_SECONDS_MAX
 from tasks_app.states import TaskState
-
-_ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an ID is random
 
 
 def page(
@@ -264,7 +263,7 @@ class _Search:
             return last_id
         # The ID may become a cursor, which the caller can decode. It may belong to a task in a queue that the caller's
         # credential may not use, so its random part is replaced.
-        return last_id[:_ID_TIME_DIGITS].ljust(len(last_id), self.order.last_digit)
+        return ids.masked(last_id, self.order.last_digit)
 
     def _matches(self, index: _TaskIndex | _TagIndex, in_range: list[Query], count: int) -> list[str]:
         return self._ids(index, in_range + self.scan.checked_per_row, count=count)

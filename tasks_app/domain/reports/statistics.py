@@ -155,11 +155,10 @@ def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) 
 
 
 def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None) -> tuple[Backlog, int]:
-    claim_index, wake_index = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
-    # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
-    ready_tasks = f"orbit_task{claim_index} WHERE queue_id = %s AND state = 'READY'"
+    ready_tasks, wake_index = ready_tasks_sql(tx), tx.dialect.force_index("task_to_wake")
     if rows_max is not None:
         ready_tasks = f"(SELECT tier, available_at, dispatch_at FROM {ready_tasks} LIMIT {rows_max}) line"
+    # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
     rows = tx.rows(
         "SELECT tier, advantage, SUM(waiting), MIN(oldest), SUM(is_ready * waiting) FROM ("
         "SELECT tier, available_at - dispatch_at AS advantage, COUNT(*) AS waiting, MIN(available_at) AS oldest,"
@@ -178,7 +177,7 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
 
 
 def _priority_of(tier: int, advantage_us: int) -> int:
-    return advantage_us // (AGED_STEP_SECONDS * US_PER_SECOND) - tier
+    return advantage_us // STEP_US - tier
 
 
 def oldest_of(found: Backlog) -> dict[int, int]:
@@ -312,8 +311,7 @@ def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, pause
         return True
     after = ""
     while rows := tx.rows(f"{overdue} AND fairness_key > %s ORDER BY fairness_key LIMIT {SEEK_ROWS}", [*params, after]):
-        gates = key_gates.read(tx, queue_id, {key for (key,) in rows})
-        if any(gate.closed_reason(tx.now_us) is None for gate in gates.values()):
+        if _is_any_key_open(tx, queue_id, {key for (key,) in rows}):
             return True
         (after,) = rows[-1]
     return False

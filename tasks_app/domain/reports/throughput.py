@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 from tasks_app.databases import dialect
@@ -84,8 +84,7 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
 
 
 def _add_rows(tx: Tx, table: str, columns: Sequence[str], values: Sequence[Sequence[object]]) -> None:
-    for start in range(0, len(values), BATCH_ROWS):
-        batch = values[start : start + BATCH_ROWS]
+    for batch in batched(values, BATCH_ROWS, strict=False):
         tx.execute(*tx.dialect.insert_or_add(table, _KEY, columns, batch))
 
 

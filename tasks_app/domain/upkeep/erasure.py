@@ -9,6 +9,7 @@ import json
 from collections import defaultdict
 from datetime import timedelta
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from tasks_app.contract.limits import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
@@ -114,8 +115,8 @@ def _erase_progress_messages(task: Task) -> None:
             by_percent[progress["percent"]].append(event.pk)
     for percent, event_ids in by_percent.items():
         data = json.dumps({"percent": percent, "message": None})
-        for first in range(0, len(event_ids), BATCH):
-            with_ids(Event, event_ids[first : first + BATCH]).update(data=data)
+        for batch in batched(event_ids, BATCH, strict=False):
+            with_ids(Event, batch).update(data=data)
 
 
 def _outcome_only(late_report: str | None) -> str | None:

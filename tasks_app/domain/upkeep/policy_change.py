@@ -1,5 +1,6 @@
 """Changes a namespace's priority policy, and reorders its unfinished tasks, in one transaction."""
 
+from itertools import batched
 from typing import Final
 
 from django.db.models import F
@@ -78,8 +79,8 @@ def _reorder(tx: Tx, queue_id: str, policy: Policy) -> None:
     tasks = using_index(Task.objects.all(), "task_to_claim").filter(queue_id=queue_id, state__in=sorted(UNFINISHED))
     # A task with priority 0 has tier 0 under both policies, so it needs no change.
     task_ids = list(tasks.exclude(priority=0).values_list("pk", flat=True))
-    for start in range(0, len(task_ids), ROWS_PER_STATEMENT):
-        Task.objects.filter(pk__in=task_ids[start : start + ROWS_PER_STATEMENT]).update(**order)
+    for batch in batched(task_ids, ROWS_PER_STATEMENT, strict=False):
+        Task.objects.filter(pk__in=batch).update(**order)
     keys = sorted(set(KeyBacklog.objects.filter(queue_id=queue_id).values_list("fairness_key", flat=True)))
-    for start in range(0, len(keys), ROWS_PER_STATEMENT):
-        backlogs.refresh(tx, queue_id, keys[start : start + ROWS_PER_STATEMENT])
+    for batch in batched(keys, ROWS_PER_STATEMENT, strict=False):
+        backlogs.refresh(tx, queue_id, batch)

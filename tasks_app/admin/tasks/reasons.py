@@ -14,8 +14,7 @@ from django.db.models import Exists, OuterRef
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.display.columns import exact_time
-from tasks_app.domain.queries.ready_reasons import explain_ready
-from tasks_app.domain.queries.wait_reasons import Reason, Waiting
+from tasks_app.domain.queries.wait_reasons import Reason, Waiting, explain_ready
 from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Attempt, Task, Wait

@@ -35,7 +35,7 @@ from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.inquiries.status import is_being_checked
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.queries import wait_reasons
-from tasks_app.domain.queries.replay_order import first_dead_child
+from tasks_app.domain.queries.tree_links import first_dead_child
 from tasks_app.domain.queries.wait_reasons import Reason, Waiting
 from tasks_app.domain.workflows.children import count_unfinished
 from tasks_app.ids import is_id

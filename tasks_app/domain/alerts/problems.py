@@ -19,8 +19,7 @@ from django.db.models import Count, Max, QuerySet
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us, reading
-from tasks_app.domain.queries.ready_reasons import explain_ready
-from tasks_app.domain.queries.wait_reasons import Reason, has_worker
+from tasks_app.domain.queries.wait_reasons import Reason, explain_ready, has_worker
 from tasks_app.domain.reports import halts
 from tasks_app.domain.reports.statistics import ready_groups, ready_tasks_sql
 from tasks_app.domain.unknown import PAGE_PATH, Cause, Incident, open_incidents

@@ -25,7 +25,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.queries import reads
 from tasks_app.domain.queries.reads import TaskView
-from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind, Task
 from tasks_app.states import TaskState

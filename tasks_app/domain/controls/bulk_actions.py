@@ -26,7 +26,7 @@ from tasks_app.domain.controls import replays, run_now
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission.submission import Receipt
-from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import trees
 from tasks_app.domain.workflows.trees import Cancellations, Outcome

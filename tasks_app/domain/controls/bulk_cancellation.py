@@ -20,8 +20,8 @@ from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.merging.merged_calls import Calls
 from tasks_app.domain.queries import reads, task_lists
-from tasks_app.domain.queries.replay_order import in_batches
 from tasks_app.domain.queries.task_filters import TaskFilter
+from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows.trees import Cancel, Cancellations, Outcome, Scope

@@ -27,7 +27,7 @@ from tasks_app.domain.controls.replays import digest_of
 from tasks_app.domain.core.records.tags import with_tag
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.submission import NOT_ATTEMPTED, ItemResult, Receipt
-from tasks_app.domain.queries.replay_order import children_first, in_batches
+from tasks_app.domain.queries.tree_links import children_first, in_batches
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import OrbitError

@@ -18,7 +18,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.merging import overlaps
 from tasks_app.domain.queries.reads import children_sql
-from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.models import Child, Merge, MergedCall, Task, UniqueKey
 
 _CALL_COLUMNS: Final = ("row_id", "merge_id", "namespace_id", "call_id", "tag")

@@ -40,7 +40,7 @@ from tasks_app.domain.operators.rights import (
     project_operator,
     require_own_namespace,
 )
-from tasks_app.domain.queries.replay_order import children_first
+from tasks_app.domain.queries.tree_links import children_first
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import (

@@ -20,8 +20,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.queries.replay_order import chains, in_batches
-from tasks_app.domain.queries.tree_links import Ancestor, ancestors_of, tasks_below
+from tasks_app.domain.queries.tree_links import Ancestor, ancestors_of, chains, in_batches, tasks_below
 from tasks_app.domain.retention import kind
 from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
 from tasks_app.domain.retention.pacing import ROWS_MAX

@@ -26,7 +26,7 @@ from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.queries.reads import children_sql
-from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.retention import kind, old_tasks
 from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, US_PER_DAY, Found, assumed_now, cutoff_of, delete_statement
 from tasks_app.domain.retention.old_tasks import ExpiredTask, delete_locked_tasks

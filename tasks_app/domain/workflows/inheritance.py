@@ -18,7 +18,7 @@ from tasks_app.contract import gathers
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.queries.replay_order import in_batches
+from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.workflows import step_records, steps
 from tasks_app.domain.workflows.children import is_flow
 from tasks_app.domain.workflows.step_records import Entry, Kind

@@ -18,7 +18,7 @@ from tasks_app.domain.core.records.rows import TaskRow, lock
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.values import Receipt, Submission
 from tasks_app.domain.queries.reads import TaskView
-from tasks_app.domain.queries.replay_order import chains
+from tasks_app.domain.queries.tree_links import chains
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows.inheritance import NEVER_STARTED
 from tasks_app.models import Operation, Task

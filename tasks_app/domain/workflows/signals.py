@@ -10,7 +10,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.core.submission import duplicates
-from tasks_app.domain.queries.replay_order import chains
+from tasks_app.domain.queries.tree_links import chains
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.domain.workflows import steps, waits
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached

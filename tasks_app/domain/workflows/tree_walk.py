@@ -26,8 +26,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.merging.merged_calls import MERGE_ID_SQL, Calls
-from tasks_app.domain.queries.replay_order import in_batches
-from tasks_app.domain.queries.tree_links import tasks_below
+from tasks_app.domain.queries.tree_links import in_batches, tasks_below
 from tasks_app.domain.sequences import sequences
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import waits

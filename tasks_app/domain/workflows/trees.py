@@ -24,7 +24,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow, lock, require_visible, wrong_state
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.merging.merged_calls import Calls
-from tasks_app.domain.queries.replay_order import chains, in_batches
+from tasks_app.domain.queries.tree_links import chains, in_batches
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows.children import flows_among
 from tasks_app.domain.workflows.tree_walk import Member, Root, TreeWalk, defer_blockers, take_remainder, with_remainders

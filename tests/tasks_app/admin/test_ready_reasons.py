@@ -7,7 +7,7 @@ from django.test.utils import CaptureQueriesContext
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.queries import wait_reasons
-from tasks_app.domain.queries.ready_reasons import explain_ready
+from tasks_app.domain.queries.wait_reasons import explain_ready
 from tasks_app.domain.reports import attention
 from tasks_app.domain.tenants import handlers, queues
 from tasks_app.models import Task

@@ -1,13 +1,18 @@
 """Idle workers share a burst, on one server and on two."""
 
 import signal
+import sqlite3
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from tasks_app.domain.core.claims.values import Candidate
+from tests.support.databases import connect
 from tests.support.fixtures import RunningOrbit, Site
+from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving, task_id
 from tests.workers_app.scheduling import claimant
@@ -60,6 +65,17 @@ def shares(workers: Sequence[Worker], total: int) -> list[int]:
     return counts
 
 
+def freeze(server: ServerProcess) -> None:
+    """Holds SQLite's only write lock meanwhile, because a server that froze with it would block every other one."""
+    assert server.process is not None
+    process = psutil.Process(server.process.pid)
+    with closing(connect(server.database_url)) as database:
+        if isinstance(database, sqlite3.Connection):
+            database.execute("BEGIN IMMEDIATE")
+        server.signal(signal.SIGSTOP)
+        eventually(lambda: process.status() == psutil.STATUS_STOPPED)
+
+
 @pytest.mark.each_engine
 class TestServers:
     @pytest.mark.parametrize(
@@ -104,8 +120,8 @@ class TestServers:
     def test_a_worker_takes_the_tasks_that_it_left_to_a_frozen_server(self, nodes) -> None:
         here, there = nodes
         worker, _ = idle([node.worker(capacity=10) for node in nodes])
-        there.server.signal(signal.SIGSTOP)
         try:
+            freeze(there.server)
             here.submit_many(9)
             assert shares([worker], 9) == [9]
         finally:

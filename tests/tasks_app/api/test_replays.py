@@ -4,6 +4,9 @@ from typing import Any
 
 import pytest
 
+from tasks_app.databases.transactions import CommitOutcomeUnknown
+from tasks_app.domain.controls import bulk_actions
+from tasks_app.domain.core.submission import submission
 from tests.support.domain.failures import failed
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
@@ -111,6 +114,30 @@ def test_the_same_key_covers_the_same_tasks_and_tries_again_what_was_refused(cal
     assert [item["receipt"]["deduplicated"] for item in again] == [True, True, False]
     other = replay_many(caller, tenant, key="later").expect(200).data["items"]
     assert [item["source_task_id"] for item in other] == [late]
+
+
+@pytest.mark.parametrize("has_committed", [True, False])
+def test_a_shared_commit_that_stays_unknown_is_settled_by_the_same_key(
+    has_committed: bool, caller: Caller, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    sources = [failed(tenant) for _ in range(3)]
+    monkeypatch.setattr(bulk_actions, "TRANSACTION_TASKS_MAX", 2)
+    run_transaction, to_commit = submission.run_insert_transaction, iter([has_committed])
+
+    def lose_answer(*args: Any, **kwargs: Any) -> None:
+        if next(to_commit, False):
+            run_transaction(*args, **kwargs)
+        raise CommitOutcomeUnknown
+
+    with monkeypatch.context() as outage:
+        outage.setattr(submission, "run_insert_transaction", lose_answer)
+        first = replay_many(caller, tenant).expect(200).data["items"]
+    again = replay_many(caller, tenant).expect(200).data["items"]
+
+    assert [item["status"] for item in first] == ["UNKNOWN", "UNKNOWN", "NOT_ATTEMPTED"]
+    assert [item["receipt"]["deduplicated"] for item in again] == [has_committed, has_committed, False]
+    assert [caller.task(source)["replayed_as"] for source in sources] == [item["receipt"]["task_id"] for item in again]
+    assert len(factories.rows_of("orbit_task")) == 6
 
 
 def test_a_selection_is_narrowed_by_states_handler_and_limit(caller: Caller, tenant: Tenant):

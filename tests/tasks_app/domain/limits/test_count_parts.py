@@ -7,8 +7,9 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.deletion import delete_queue
 from tasks_app.domain.limits import count_parts
+from tasks_app.domain.operators.rights import Operator, Right, change_quotas
 from tasks_app.domain.upkeep import checks
-from tasks_app.errors import ApplicationFull, FailedPrecondition, QueueFull
+from tasks_app.errors import ApplicationFull, FailedPrecondition, QueueFull, RevisionConflict
 from tasks_app.models import Application, CountPart, Namespace, Node, Queue
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.observation import look_again
@@ -75,6 +76,20 @@ def test_a_limit_on_one_queue_does_not_hold_up_another(tenant, points):
     assert (f.state(own), other.is_alive()) == ("SUCCEEDED", True)
     resume()
     other.result()
+
+
+def test_a_change_of_quotas_that_conflicts_leaves_the_parts_open(tenant):
+    f.submit_many(tenant, 3)
+    outdated = Application.objects.get()
+    outdated.max_running = 1
+    operator = Operator("ada", frozenset({Right.SET_APPLICATION_QUOTAS.value}))
+
+    with f.refused(RevisionConflict):
+        change_quotas(operator, outdated, {"max_unfinished": 5})
+
+    f.submit(tenant)
+    assert (in_rows(tenant), Application.objects.get().unfinished) == ((0, 0), 4)
+    assert_sound()
 
 
 def test_every_kind_of_read_includes_the_parts(tenant, second):

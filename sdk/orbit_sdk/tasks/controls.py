@@ -142,7 +142,9 @@ class DirectControl:
         while True:
             task = self._client.get_task(self._task_id)
             with suppress(RevisionConflict):
-                return self._client.cancel_task(task.task_id, task.revision, reason=reason, children=False)
+                return self._client.cancel_task(
+                    task.task_id, task.revision, reason=reason, children=False, call=self._call
+                )
 
     def signal(self, name: str, payload: Any) -> None:
         try:

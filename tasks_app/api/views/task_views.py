@@ -46,6 +46,7 @@ from tasks_app.api.responses.documents import (
 from tasks_app.api.views.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times, indexes_from_acceptance
 from tasks_app.contract.declarations import (
     Fault,
+    Id,
     Message,
     Omittable,
     Revision,
@@ -64,6 +65,7 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission import submission
 from tasks_app.domain.core.submission.group_commit import accept_batched
 from tasks_app.domain.core.submission.submission import Receipt, Submission
+from tasks_app.domain.merging.merged_calls import Calls
 from tasks_app.domain.queries import reads, task_lists, wait_reasons
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.queries.task_filters import TaskFilter
@@ -356,6 +358,9 @@ class CancelRequest(Message):
     revision: Revision
     reason: Omittable[Reason] = None
     children: Annotated[bool, doc("Whether to also cancel unfinished descendants. Always applies to a flow.")] = False
+    call: Annotated[
+        Omittable[Id], doc("The reference of a call that joined the task, if only that call is canceled.")
+    ] = None
 
 
 class TaskCancel(TaskEndpoint):
@@ -377,7 +382,9 @@ class TaskCancel(TaskEndpoint):
     def post(self, request: Request, task_id: str) -> HttpResponse:
         body = self.body(CancelRequest)
         scope = Scope.CHILDREN if body.children else Scope.TASK
-        done = trees.cancel_task(self.principal, task_id, Cancel(self.actor, body.reason, scope, int(body.revision)))
+        calls = Calls(references=(body.call,) if body.call else ())
+        cancel = Cancel(self.actor, body.reason, scope, int(body.revision), calls=calls)
+        done = trees.cancel_task(self.principal, task_id, cancel)
         if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
             return self.respond_with_task(task_id)
         return self.respond_with_task(task_id, children_canceled=done.descendants, refused=done.refused_ids)

@@ -109,8 +109,7 @@ def _of_call(history, name, call, scope):
 
     task = history.task_named(call.name)
     cancel = _of_task(history, name, task, scope) if task else Cancel(name, {call.name}, may_cover)
-    # With `children=False`, it cancels the task itself, whichever call has created that.
-    cancel.is_direct = lambda other: other.first.name == call.name or (scope is None and may_cover(other))
+    cancel.is_direct = lambda other: other.first.name == call.name
     cancel.may_withdraw = lambda other: other is call
     return cancel
 

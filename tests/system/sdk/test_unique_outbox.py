@@ -1,9 +1,11 @@
 """Unique Django tasks go through the outbox to a real node and to the in-memory Orbit."""
 
 import secrets
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
+from django.db import transaction
 
 from orbit_sdk import OrbitClient, Worker
 from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -72,6 +74,19 @@ def test_signals_reach_the_shared_task_and_a_joined_call_cancels_only_itself(orb
     first.cancel()
     Relay(orbit).run_once()
     assert joined.wait(0).metadata["orbit_state"] == "CANCELED"
+    assert first.refusals == joined.refusals == []
+
+
+@pytest.mark.parametrize("sender", [nullcontext, transaction.atomic], ids=["caller", "relay"])
+def test_a_joined_call_that_spares_children_cancels_only_itself(orbit: OrbitClient, add: Any, sender: Any) -> None:
+    first, joined = add.enqueue(1), add.enqueue(1)
+    Relay(orbit).run_once()
+
+    for result, state in ((joined, "READY"), (first, "CANCELED")):
+        with sender():
+            result.cancel("no longer needed", children=False)
+        Relay(orbit).run_once()
+        assert orbit.get_task(first.id).state == state
     assert first.refusals == joined.refusals == []
 
 

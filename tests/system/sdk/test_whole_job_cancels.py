@@ -148,7 +148,8 @@ def test_the_command_cancels_descendants(orbit, start, monkeypatch, flags: list[
 
 
 @pytest.mark.parametrize("kind", ["app", "app batch", "django", "django batch"])
-def test_a_joined_call_without_the_outbox_cancels_only_itself(kind: str, settings: Any) -> None:
+@pytest.mark.parametrize("children", [None, False])
+def test_a_joined_call_without_the_outbox_cancels_only_itself(kind: str, children: bool | None, settings: Any) -> None:
     orbit = InMemoryOrbit(queues=["default"])
     settings.TASKS = {"default": {"BACKEND": BACKEND, "QUEUES": [], "OPTIONS": {"CLIENT": orbit}}}
     if kind.startswith("app"):
@@ -159,8 +160,8 @@ def test_a_joined_call_without_the_outbox_cancels_only_itself(kind: str, setting
         first, joined = task.enqueue_many([((1,), {})] * 2) if "batch" in kind else (task.enqueue(1), task.enqueue(1))
         joined.refresh()
 
-    assert joined.cancel().state == "READY"
-    assert first.cancel().state == "CANCELED"
+    assert joined.cancel(children=children).state == "READY"
+    assert first.cancel(children=children).state == "CANCELED"
 
 
 def test_a_rollback_undoes_the_cancel_of_an_app_task_with_the_outbox(orbit: OrbitClient, queue: str, add: Any) -> None:

@@ -120,13 +120,16 @@ class TaskMethods(BlockingBase):
         """Iterate over the sequences that a failed task has halted, oldest halt first."""
         return self._items(page("/v1/halted-sequences", HaltedSequence, page_size, cursor))
 
-    def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = True) -> Task:
+    def cancel_task(
+        self, task_id: str, revision: str, *, reason: str | None = None, children: bool = True, call: str | None = None
+    ) -> Task:
         """Cancel a task if it is still at `revision`. A running task is asked to stop. Safe to retry.
 
-        Its descendants are canceled as by `cancel_task_tree()`, unless `children` is False.
+        Its descendants are canceled as by `cancel_task_tree()`, unless `children` is False. `call` has the same
+        meaning as there.
         """
         suffix = ":cancel-tree" if children else ":cancel"
-        return self.call(_cancellation(task_id, suffix, revision=revision, reason=reason))
+        return self.call(_cancellation(task_id, suffix, revision=revision, reason=reason, call=call))
 
     def cancel_task_tree(
         self,

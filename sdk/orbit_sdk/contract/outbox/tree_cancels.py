@@ -1,9 +1,9 @@
 """Writes and reads the payload of a stored cancel.
 
-The payload of a cancel of one task is its reason, as JSON. That of a tree is `{"tree": {"reason": …}}`, with these
-optional members beside the reason:
+A payload that is only a reason, as JSON, cancels one task, whichever calls share it. Any other payload is
+`{"tree": {"reason": …}}`, with these optional members beside the reason:
 
-- `scope`: TAGGED for a cancel by tag.
+- `scope`: TAGGED for a cancel by tag, or TASK if the descendants continue.
 - `tag`: the cancel means only the calls with this tag, if several calls share the task.
 - `one_call`: it means only the call that has the command's reference.
 - `require_unfinished`: it is refused if the whole tree had ended.

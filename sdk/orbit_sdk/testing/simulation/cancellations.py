@@ -103,12 +103,12 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
                 cancel_tree(store, task, request)
             except Refused as refused:
                 refusal = str(refused)
-        elif latest.state in (*_CANCELABLE, TaskState.CANCELED):
+        elif latest.state not in (*_CANCELABLE, TaskState.CANCELED):
+            refusal = f"the task is {latest.state}"
+        elif not is_spared(store, latest, _calls_in(request)):
             store.stop(latest)
             if _is_flow(latest):
                 cancel_descendants(store, latest, is_tree=False)
-        else:
-            refusal = f"the task is {latest.state}"
         items.append({"task_id": task.task_id, "refusal": refusal})
     return {"items": items}
 
@@ -162,11 +162,34 @@ def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
     return by_outcome(Counter(child.state.value for child in children if not child.replayed_as))
 
 
+def cancel_one(store: Store, named: TaskRow, request: Mapping[str, Any]) -> TaskRow:
+    """Cancel a task or its latest replay, with the descendants that exist now if it is a flow or has `children`."""
+    if not _is_spared_at_revision(store, named, request):
+        task = store.cancel(named.task_id, request["revision"])
+        if request.get("children") or _is_flow(task):
+            cancel_descendants(store, task, is_tree=False)
+    return named
+
+
+def _calls_in(request: Mapping[str, Any]) -> Calls:
+    references = [request["call"]] if "call" in request else request.get("calls", ())
+    return Calls(references, [request["tag"]] if "tag" in request else request.get("tags", ()))
+
+
+def _is_spared_at_revision(store: Store, task: TaskRow, request: Mapping[str, Any]) -> bool:
+    calls = _calls_in(request)
+    if task.state in ENDS or task.cancel_requested or not any(calls):
+        return False
+    store.check_revision(task, request["revision"])
+    return is_spared(store, task, calls)
+
+
 def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> TaskRow:
     """Cancel a task and its replays unless they have ended, and in either case their descendants."""
-    references = [request["call"]] if "call" in request else request.get("calls", ())
-    calls = Calls(references, [request["tag"]] if "tag" in request else request.get("tags", ()))
+    calls = _calls_in(request)
     if "revision" in request:
+        if _is_spared_at_revision(store, root, request):
+            return root
         latest = store.with_replays(root.task_id)[-1]
         was_requested = latest.cancel_requested
         store.cancel(root.task_id, request["revision"])

@@ -27,9 +27,9 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import ENDS, BatchStatus, Policy, TaskState
 from orbit_sdk.testing.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.testing.simulation.cancellations import (
-    cancel_descendants,
     cancel_for_relay,
     cancel_matching,
+    cancel_one,
     cancel_tree,
     child_counts,
     enqueue_times,
@@ -46,7 +46,7 @@ from orbit_sdk.testing.simulation.selections import UnknownTasks, run_matching_n
 from orbit_sdk.testing.simulation.store import Store
 from orbit_sdk.testing.simulation.submissions import Refused, check_name, invalid
 from orbit_sdk.testing.simulation.subscriptions import PollingClient, async_client
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
+from orbit_sdk.worker.handling.flows import built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.worker import Worker
@@ -289,10 +289,7 @@ class _MemoryTransport:
                 task = store.task(task_id)
                 return _page([event for event in store.events if event["task_id"] == task.task_id], query)
             case "POST /v1/tasks/{id}:cancel":
-                task = store.cancel(task_id, document["revision"])  # or its latest replay
-                if document.get("children") or task.document["handler"] == FLOW_HANDLER:
-                    cancel_descendants(store, task, is_tree=False)
-                return _task(store.task(task_id))
+                return _task(cancel_one(store, store.task(task_id), document))
             case "POST /v1/tasks/{id}:cancel-tree":
                 return _task(cancel_tree(store, store.task(task_id), document))
             case "GET /v1/tasks/{id}/child-counts":

@@ -49,8 +49,9 @@ class OutboxControl:
         self._alias = entries.database()
 
     def cancel(self, reason: str | None, *, children: bool | None = None) -> Task | None:
-        payload: str | tree_cancels.Payload | None = reason
-        if children is not False:
+        if children is False:
+            payload = tree_cancels.payload_of(reason, one_call=True, scope="TASK")
+        else:
             payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=children is None)
         is_autocommit = self._is_autocommit()  # The answer would always be false inside the block below.
         with transaction.atomic(using=self._alias):
@@ -172,7 +173,7 @@ class OutboxControl:
             return None
         request = tree_cancels.request_of(self._reference, command.payload)
         if request.scope == "TASK":
-            return DirectControl(client, task_id).cancel(request.reason, children=False)
+            return DirectControl(client, task_id, self._reference).cancel(request.reason, children=False)
         task = client.cancel_task_tree(
             task_id, reason=request.reason, require_unfinished=request.require_unfinished, call=self._reference
         )

@@ -18,7 +18,7 @@ from orbit_sdk.worker.databases.guard import waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
-from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, prevailing_snooze
+from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, leaves_of, prevailing_snooze
 from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.execution import keyed_enqueues
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
@@ -85,7 +85,7 @@ def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
         return True
     if options.steps:
         return False
-    return bool(prevailing_snooze(_leaves(error)))
+    return bool(prevailing_snooze(leaves_of(error)))
 
 
 @dataclass(frozen=True)
@@ -105,21 +105,21 @@ def require_explicit_retry(ctx: Context, error: BaseException) -> None:
 
 
 def is_suspension(error: BaseException) -> bool:
-    return all(isinstance(leaf, Suspended) for leaf in _leaves(error))
+    return all(isinstance(leaf, Suspended) for leaf in leaves_of(error))
 
 
 def is_simulated_crash(error: BaseException) -> bool:
-    return any(isinstance(leaf, Died) for leaf in _leaves(error))
+    return any(isinstance(leaf, Died) for leaf in leaves_of(error))
 
 
 def is_unknown(error: BaseException) -> bool:
-    return any(isinstance(leaf, Unknown) for leaf in _leaves(error))
+    return any(isinstance(leaf, Unknown) for leaf in leaves_of(error))
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
     if retry_on is None or isinstance(error, retry_on):
         return True
-    return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
+    return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in leaves_of(error))
 
 
 def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
@@ -129,12 +129,6 @@ def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], .
     if isinstance(error, BaseExceptionGroup) and not issubclass(type(error), retry_on):
         return all(is_suspension(member) or _requests_retry(member, retry_on) for member in error.exceptions)
     return isinstance(error, retry_on)
-
-
-def _leaves(error: BaseException) -> list[BaseException]:
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    return [leaf for member in error.exceptions for leaf in _leaves(member)]
 
 
 def load_middleware(given: object, setting: str) -> list[Middleware]:

@@ -126,6 +126,12 @@ class Snooze(PicklableException, Suspended):
         self.args = (f"the task asked to run again in {self.after_ms / 1000:g} s",)
 
 
+def leaves_of(error: BaseException) -> list[BaseException]:
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    return [leaf for member in error.exceptions for leaf in leaves_of(member)]
+
+
 def prevailing_snooze(raised: Sequence[BaseException]) -> Snooze | None:
     """Choose among the snoozes of concurrent coroutines: the widest hold, then the longest delay."""
 

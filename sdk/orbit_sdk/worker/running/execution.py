@@ -18,7 +18,7 @@ from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
-from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
+from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown, leaves_of
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 
@@ -152,19 +152,13 @@ def _log_error(error: BaseException, context: Context) -> None:
 
 
 def _exception_to_report(error: BaseException) -> BaseException:
-    leaves = _leaves(error)
+    leaves = leaves_of(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):
             return leaf
     if all(isinstance(leaf, Suspended) for leaf in leaves):
         return outcomes.prevailing_snooze(leaves) or leaves[0]
     return error
-
-
-def _leaves(error: BaseException) -> list[BaseException]:
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    return [leaf for member in error.exceptions for leaf in _leaves(member)]
 
 
 @contextmanager

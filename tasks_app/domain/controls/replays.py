@@ -428,7 +428,7 @@ def dismiss_together(principal: Principal, revisions: Mapping[str, int], *, reas
                 continue
             require_revision(row, revision)
             ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
-            ledger.sequences.note_end(row, leaves=True)
+            ledger.sequences.note_dismissed(row)
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
         if undismissed:
             ledger.flush()

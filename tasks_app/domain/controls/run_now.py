@@ -77,8 +77,7 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     if row.state not in NOT_STARTED:
         message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
         raise rows.wrong_state(row, "cannot be run now", message)
-    if sequences.is_behind(row):
-        raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
+    sequences.require_turn(row, "cannot be run now")
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return

@@ -15,7 +15,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.inquiry_rows import is_being_canceled
 from tasks_app.domain.core.records.rows import TaskRow, lock_own, require_revision, wrong_state
-from tasks_app.domain.sequences.sequences import BEHIND_MESSAGE, is_behind
+from tasks_app.domain.sequences import sequences
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import steps
 from tasks_app.errors import FailedPrecondition, RevisionConflict
@@ -177,8 +177,7 @@ def _outcome_of_rerun(
         return TaskState.EXPIRED, changes
     # After a restore, a task can become UNKNOWN before its turn in a sequence, if it is canceled or expires. It must
     # not run ahead of the earlier tasks.
-    if is_behind(row):
-        raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
+    sequences.require_turn(row, "cannot be retried yet")
     changes["available_at"] = ledger.tx.now_us
     if had_open_step:  # The interrupted attempt does not count against the retry policy.
         changes["max_attempts"] = row.max_attempts + 1

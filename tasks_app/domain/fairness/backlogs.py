@@ -19,7 +19,8 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness.changes import Group, KeyChange, KeyChanges, QueueChanges
 from tasks_app.domain.limits import key_gates, resource_keys
 from tasks_app.domain.limits.key_gates import TOKENS_PER_START, Defaults, KeyGate
-from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
+from tasks_app.domain.limits.quotas import StartBudget
+from tasks_app.domain.limits.start_limits import KeyLimit
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Key, Position, RoundRobin
 from tasks_app.states import Lane
@@ -29,10 +30,6 @@ OPEN: Final = 0
 CLOSED: Final = 253_402_214_400_000_000  # the year 9999: until a task of the key ends or its settings change
 
 _COLUMNS = ("queue_id", "fairness_key", "weight", "paused", "tokens", "tokens_at", "expires_at")
-
-
-class KeyLimit(RunningLimit):
-    """Another transaction has paused a key, or used its last permit or start, since this one read its gate."""
 
 
 class _KeyState(NamedTuple):

@@ -102,8 +102,3 @@ class KeyChanges:
             change = self.of(queue_id, key)
             change.claimed += 1
             change.starts += is_started
-
-    def note_tasks_written(self) -> None:
-        for queue in self.queues.values():
-            for change in queue.keys.values():
-                change.slots_written = change.slots

@@ -6,19 +6,21 @@ A claim of n tasks serves at most n keys, so its cost depends neither on the num
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.core.claims.capacity import Capacity, is_scarce
-from tasks_app.domain.core.claims.ready_index import Read, Seek
+from tasks_app.domain.core.claims.capacity import Capacity
+from tasks_app.domain.core.claims.ready_index import Read, Seek, run_together
 from tasks_app.domain.core.claims.values import Candidate
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group
 from tasks_app.domain.fairness.key_index import Backlog, FirstKeys, read_first_keys
 from tasks_app.domain.limits import key_gates
+from tasks_app.domain.limits.queue_limits import is_scarce
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Contender, Key
 
@@ -33,7 +35,17 @@ class _KeysWithTasks(NamedTuple):
     tasks: dict[Key, list[Candidate]]
 
 
-def candidates(
+def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the candidates of those queues that have fairness keys."""
+    reads = []
+    for queue_id in sorted(capacity.fairness.queues):
+        own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
+        if own_seeks:
+            reads.append(_read_queue(ledger, queue_id, own_seeks, capacity, tried))
+    return list(chain.from_iterable(run_together(ledger.tx, reads)))
+
+
+def _read_queue(
     ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
 ) -> Read[list[Candidate]]:
     """Returns the queue's next untried tasks in the order in which they get slots, and notes limits in `capacity`."""

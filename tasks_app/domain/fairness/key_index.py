@@ -112,7 +112,7 @@ def read_first_keys(
 
     lanes_and_handlers = {(seek.lane, seek.handler_ref) for seek in seeks}
     unskipped = [backlog for key_and_group, backlog in backlog_of.items() if key_and_group not in skipped]
-    keyless_running += ledger.keyless_running_change(queue_id)
+    keyless_running += ledger.keys.keyless_slots[queue_id]
     return FirstKeys(
         clock=round_robin.clock,
         next_opens_at=next_opens_at,

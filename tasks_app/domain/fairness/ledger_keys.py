@@ -1,24 +1,82 @@
-"""Updates the shares of fairness keys in a transaction that only ends attempts, as a shortcut for `backlogs.py`.
+"""Follows a ledger's tasks on behalf of their fairness keys, and chooses the cheapest way to write the keys."""
 
-Most keys have no settings, so one statement lowers their shares without reading them. Keys with a weight or limits are
-read and recomputed, because they may open again.
-"""
-
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.fairness import backlogs
-from tasks_app.domain.fairness.changes import KeyChange, KeyChanges
+from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.domain.fairness import backlogs, deferred
+from tasks_app.domain.fairness.changes import Group, KeyChange, KeyChanges
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import Defaults, KeyRow
+from tasks_app.domain.limits.quotas import CounterWrites
 from tasks_app.rules import key_choice
+from tasks_app.states import LEASED, Lane, TaskState
 
 
-def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Runs `after`, which must lock the queues, then updates the keys. Returns the row counts of `after`."""
+class LedgerKeys(KeyChanges):
+    def __init__(self) -> None:
+        super().__init__()
+        self.keyless_slots: defaultdict[str, int] = defaultdict(int)  # by queue: the change that is not written yet
+
+    def note_added(self, task: TaskRow) -> None:
+        if task.fairness_key is not None:
+            self.note_new_task(task.queue_id)
+            if task.state is TaskState.READY:
+                self.note_ready(task)
+
+    def note_move(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        slots = (to in LEASED) - (before in LEASED)
+        if task.fairness_key is None:
+            self.keyless_slots[task.queue_id] += slots
+            return
+        if slots or before is TaskState.READY:
+            change = self.of(task.queue_id, task.fairness_key)
+            change.slots += slots
+            change.may_be_empty |= before is TaskState.READY
+        if slots > 0:
+            self.note_claim(task.queue_id, task.fairness_key, is_started=to is TaskState.RUNNING)
+        if to is TaskState.READY:
+            self.note_ready(task)
+
+    def note_ready(self, task: TaskRow) -> None:
+        """A task with a resource key becomes claimable only when it gets a permit."""
+        if task.fairness_key is not None and task.lane == Lane.OPEN:
+            self.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
+
+    def note_postponed(self, task: TaskRow) -> None:
+        if task.fairness_key is not None:
+            self.of(task.queue_id, task.fairness_key).may_be_empty = True
+
+    def note_tasks_written(self) -> None:
+        self.keyless_slots.clear()
+        for queue in self.queues.values():
+            for change in queue.keys.values():
+                change.slots_written = change.slots
+
+    def write(self, tx: Tx, task_writes: Sequence[Query], counters: CounterWrites) -> list[int]:
+        """Also runs the other writes. The row counts begin with those of the tasks, and end with the counters'."""
+        writes = [*task_writes, *counters.statements]
+        # Changes that only reorder keys without limits are kept in memory.
+        if deferred.is_possible(tx, self, counters.parts):
+            return deferred.apply(tx, self, after=writes)
+        # The keys' rows may be changed only under their queue's lock. If the counter updates take that lock anyway, a
+        # transaction that only ends attempts can send them first. That usually saves the second round trip.
+        if self.only_free_slots and all(map(counters.locks_queue_for_running_tasks, self.queues)):
+            return _write_ended_attempts(tx, self, after=writes)
+        row_counts, key_writes = backlogs.recompute(tx, self, task_writes=task_writes, also_lock=counters.queues)
+        return row_counts + tx.script([*key_writes, *counters.statements])
+
+
+def _write_ended_attempts(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
+    """Runs `after`, which must lock the queues, then updates the keys. Returns the row counts of `after`.
+
+    Most keys have no settings, so one statement lowers their shares without reading them. Keys with a weight or limits
+    are read and recomputed, because they may open again.
+    """
     queues = {queue_id: queue.keys for queue_id, queue in changes.queues.items()}
     share_updates = [_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items()]
     queries = [_rows_with_settings_query(tx, queue_id, keys) for queue_id, keys in queues.items()]

@@ -6,9 +6,12 @@ a concurrent transaction that has already read the limits.
 
 from collections.abc import Collection
 
-from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.limits.quotas import lock_queues
+from tasks_app.instants import US_PER_MS
+from tasks_app.limits import HOLD_MS_MAX
+from tasks_app.rules.attempt_items import Hold, Snooze
 
 _KEY_COLUMNS = ("queue_id", "fairness_key", "weight", "paused", "tokens_at", "held_until", "expires_at")
 
@@ -22,16 +25,20 @@ class Holds:
     def __bool__(self) -> bool:
         return bool(self._until)
 
-    def add(self, queue_id: str, key: str | None, until: int) -> None:
-        self._until[queue_id, key] = max(until, self._until.get((queue_id, key), 0))
+    def add(self, snooze: Snooze, queue_id: str, fairness_key: str | None, now_us: int) -> None:
+        """A task's hold applies even if that task ends, because others may meet the same limit."""
+        is_for_key = snooze.hold is Hold.FAIRNESS_KEY and fairness_key is not None
+        if is_for_key or snooze.hold is Hold.QUEUE:
+            held = queue_id, fairness_key if is_for_key else None
+            until = now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
+            self._until[held] = max(until, self._until.get(held, 0))
 
     def covers(self, queue_id: str, key: str | None) -> bool:
         return (queue_id, None) in self._until or (queue_id, key) in self._until
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
-        """`lock` names all queues that the transaction updates. They are locked in ID order, to avoid deadlocks."""
-        queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(lock)})"
-        tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(lock))
+        """`lock` names all queues that the transaction updates."""
+        lock_queues(tx, lock)
         statements: list[Query] = []
         for (queue_id, key), until in self._until.items():
             # `keys_held_until` tells claims that they must read the gates of this queue's keys.

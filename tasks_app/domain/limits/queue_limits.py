@@ -35,6 +35,10 @@ HAS_FREE_PERMIT_SQL = (
 )
 
 
+# Permits are scarce if a claim could leave fewer than this: the next claim of another worker might be cut short.
+_SPARE_PERMITS = 32
+
+
 class QueueLimits(NamedTuple):
     queue_id: str
     application_id: str
@@ -131,3 +135,8 @@ def gates_from(columns: Sequence[Any]) -> tuple[Gate, Gate]:
 
 def _gate(max_running: int | None, running: int, *start_rate: Any) -> Gate:
     return Gate(max_running, running, StartBudget.of(*start_rate))
+
+
+def is_scarce(gate: Gate | key_gates.KeyGate, wanted: int) -> bool:
+    is_nearly_full = gate.max_running is not None and gate.max_running - gate.running < wanted + _SPARE_PERMITS
+    return is_nearly_full or gate.budget is not None

@@ -7,14 +7,14 @@ row count shows whether the limit allowed the change.
 A decrement is never rejected: a counter that is too low stays at 0, and the task still ends.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
-from tasks_app.databases.dialect import Query
-from tasks_app.databases.transactions import Restart
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.transactions import Restart, Tx
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.limits.count_parts import Counts, Part
 from tasks_app.errors import ApplicationFull, QueueFull
@@ -23,6 +23,40 @@ from tasks_app.models import Queue
 
 class RunningLimit(Exception):
     """The queue or application has reached `max_running`. This is a normal result of a claim or start."""
+
+
+class CounterWrites(NamedTuple):
+    statements: list[Query]
+    check: Callable[[Sequence[int]], None]  # takes the statements' row counts
+    queues: Mapping[str, tuple[int, int]]
+    parts: Collection[str]  # the queues in which a count part is written instead of the queue's row
+
+    def locks_queue_for_running_tasks(self, queue_id: str) -> bool:
+        _unfinished, running = self.queues.get(queue_id, (0, 0))
+        return running != 0 and not self.parts
+
+
+class Counters:
+    """One transaction's changes to the counts (unfinished, running), by the ID of a queue or application."""
+
+    def __init__(self) -> None:
+        self.queues: dict[str, tuple[int, int]] = {}
+        self._applications: dict[str, tuple[int, int]] = {}
+
+    def add(self, queue_id: str, application_id: str, *, unfinished: int, running: int) -> None:
+        for counts, owner_id in ((self.queues, queue_id), (self._applications, application_id)):
+            unfinished_so_far, running_so_far = counts.get(owner_id, (0, 0))
+            counts[owner_id] = unfinished_so_far + unfinished, running_so_far + running
+
+    def running_change(self, queue_or_application_id: str) -> int:
+        counts = self.queues if queue_or_application_id in self.queues else self._applications
+        _unfinished, running = counts.get(queue_or_application_id, (0, 0))
+        return running
+
+    def writes(self, *, checks_limits: bool) -> CounterWrites:
+        parts = count_parts.this_process.parts_in(self.queues)
+        statements, check = counter_statements(self.queues, self._applications, parts, checks_limits=checks_limits)
+        return CounterWrites(statements, check, self.queues, parts)
 
 
 def counter_statements(
@@ -119,6 +153,12 @@ def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
     """
     only_unfinished_rises = change.unfinished > 0 and change.running <= 0
     return full() if only_unfinished_rises else RunningLimit()
+
+
+def lock_queues(tx: Tx, queue_ids: Collection[str]) -> None:
+    """Locks them in ID order, to avoid deadlocks."""
+    queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({placeholders(queue_ids)})"
+    tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(queue_ids))
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from tasks_app.domain.limits import key_gates
 from tasks_app.limits import RESOURCE_WAITERS_SEARCHED_MAX
 from tasks_app.models import ResourceKey, Task
 from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.states import Lane, TaskState
+from tasks_app.states import HOLDS_RESOURCE_KEY, Lane, TaskState
 
 Group = tuple[str, int]  # (queue_id, handler_ref)
 _ORDER = "tier, dispatch_at, available_at, task_id"
@@ -58,21 +58,66 @@ class Changes:
         if group is not None:
             self.groups[resource_ref].add(group)
 
+    def note_move(self, resource_ref: int, group: Group, before: TaskState, to: TaskState) -> None:
+        permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
+        starts_or_stops_waiting = TaskState.READY in (before, to)
+        self.note(resource_ref, held=permits_taken, group=group if starts_or_stops_waiting else None)
+        if to is TaskState.UNKNOWN:  # The task may still be running, so it gets a permit even if none is free.
+            self.forced[resource_ref] += permits_taken
 
-def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
-    """Writes the permits in use, and moves waiters between lanes to match. Returns the tasks that became claimable."""
-    opened: list[Opened] = []
-    for resource_ref, change in sorted(changes.held.items()):
-        held, limit = _lock_key(tx, resource_ref)
-        requested = change - changes.forced[resource_ref]
-        if requested > 0 and held + requested > limit:
-            raise NoPermit(resource_ref)
-        held = max(0, held + change)  # a counter that is too low must not prevent a task from finishing
-        if change:
-            tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
-        free = max(0, limit - held)
-        opened += _update_lanes(tx, resource_ref, changes.groups[resource_ref], held_change=change, free=free)
-    return opened
+    def update_permits(self, tx: Tx) -> list[Opened]:
+        """Writes the permits in use, and moves waiters between lanes to match. Returns the tasks that it has opened."""
+        opened: list[Opened] = []
+        for resource_ref, change in sorted(self.held.items()):
+            held, limit = _lock_key(tx, resource_ref)
+            requested = change - self.forced[resource_ref]
+            if requested > 0 and held + requested > limit:
+                raise NoPermit(resource_ref)
+            held = max(0, held + change)  # A counter that is too low must not keep a task from finishing.
+            if change:
+                tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
+            free = max(0, limit - held)
+            opened += _update_lanes(tx, resource_ref, self.groups[resource_ref], held_change=change, free=free)
+        return opened
+
+
+class Permits:
+    """The free permits of the resource keys that one claim has locked."""
+
+    def __init__(self, tx: Tx, *, wait: bool) -> None:
+        self._tx = tx
+        self._wait = wait
+        self._free: dict[int, int | None] = {}  # by resource key; None if another transaction has locked the key
+
+    @property
+    def has_resource_keys(self) -> bool:
+        return bool(self._free)
+
+    @property
+    def skipped_a_resource_key(self) -> bool:
+        return None in self._free.values()
+
+    def lock(self, resource_refs: set[int]) -> None:
+        """Locks the keys in id order.
+
+        In a later call, waiting for a key that sorts before a locked one could deadlock, so it is skipped. The
+        transaction that has it then updates the tasks that wait for it.
+        """
+        highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
+        for ref in sorted(resource_refs - self._free.keys()):
+            skip_locked = not self._wait or ref < highest_locked
+            self._free[ref] = free_permits(self._tx, ref, skip_locked=skip_locked)
+
+    def acquire(self, resource_ref: int, task_id: str) -> bool:
+        """Takes a permit for a locked task. If the key has none, the task is hidden from claims."""
+        free = self._free[resource_ref]
+        if free is None:
+            return False
+        if free == 0:
+            _set_lane(self._tx, [task_id], Lane.KEYED, Lane.HELD)
+            return False
+        self._free[resource_ref] = free - 1
+        return True
 
 
 def _update_lanes(tx: Tx, resource_ref: int, groups: set[Group], *, held_change: int, free: int) -> list[Opened]:
@@ -120,11 +165,6 @@ def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
     tasks = with_ids(Task, task_ids).filter(resource__isnull=False)
     rows = tasks.values_list("task_id", "resource_id", "resource__namespace__resource_limit", "resource__held")
     return {task_id: (resource_ref, limit - held) for task_id, resource_ref, limit, held in rows}
-
-
-def hide_from_claims(tx: Tx, task_id: str) -> None:
-    """The task and its key must be locked."""
-    _set_lane(tx, [task_id], Lane.KEYED, Lane.HELD)
 
 
 class _KeyRow(NamedTuple):

@@ -22,7 +22,6 @@ from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
 from tasks_app.models import SequencePlace, Task
 from tasks_app.states import FINAL_STATES, TaskState
 
-BEHIND_MESSAGE: Final = "the task waits for an earlier task of its sequence"
 # Matches the tasks behind a head. No other task is SCHEDULED for `NEVER_AT` before its first attempt.
 IS_BEHIND: Final = Q(attempts=0, available_at=to_datetime(NEVER_AT), finished_at=None)
 # The next two are SQL conditions on a task with the alias `t`. They are never NULL, even if an outer join finds none.
@@ -76,41 +75,47 @@ class Changes:
     def __bool__(self) -> bool:
         return bool(self.sequence_ids)
 
-    def note_end(self, task: TaskRow, *, leaves: bool) -> None:
+    def note_end(self, task: TaskRow, state: TaskState) -> None:
+        halts_sequence = state is TaskState.FAILED and not task.sequence_continues
+        self._note(task, leaves=not halts_sequence)
+
+    def note_dismissed(self, task: TaskRow) -> None:
+        self._note(task, leaves=True)
+
+    def _note(self, task: TaskRow, *, leaves: bool) -> None:
         if task.sequence_key is not None:
             self.sequence_ids.add(sequence_id(task.namespace_id, task.sequence_key))
             if leaves:
                 self.leaving.add(task.task_id)
 
+    def advance(self, tx: Tx) -> tuple[list[NewHead], list[Query]]:
+        """Deletes the places that were given up. Returns the tasks to wake, and the writes of the new heads."""
+        locked = lock(tx, self.sequence_ids)
+        if not locked:
+            return [], []
+        still_running = _still_running_heads(tx, locked.values(), self)
+        first_places = _first_remaining(tx, locked.values(), self.leaving - still_running)
+        head_places = [place for place in first_places if _needs_update(locked[place.sequence_id], place, self)]
 
-def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
-    """Deletes the places that were given up. Returns the tasks to wake, and the writes that record the new heads."""
-    locked = lock(tx, changes.sequence_ids)
-    if not locked:
-        return [], []
-    still_running = _still_running_heads(tx, locked.values(), changes)
-    first_places = _first_remaining(tx, locked.values(), changes.leaving - still_running)
-    head_places = [place for place in first_places if _needs_update(locked[place.sequence_id], place, changes)]
+        # Tasks precede sequences in the lock order, so a head that another transaction has locked is left to a recheck.
+        to_lock = {place.task_id for place in head_places} - self.tasks.keys()
+        tasks = rows.lock(tx, to_lock, skip_locked=True) | self.tasks
+        for place in head_places:
+            head = tasks.get(place.task_id)
+            _set_head(tx, locked[place.sequence_id], place, head, is_still_running=place.task_id in still_running)
 
-    # Tasks come before sequences in the lock order, so a head that another transaction has locked is left to a recheck.
-    to_lock = {place.task_id for place in head_places} - changes.tasks.keys()
-    tasks = rows.lock(tx, to_lock, skip_locked=True) | changes.tasks
-    for place in head_places:
-        head = tasks.get(place.task_id)
-        _set_head(tx, locked[place.sequence_id], place, head, is_still_running=place.task_id in still_running)
+        writes = []
+        if head_places:
+            writes.append(update_statement(tx, [locked[place.sequence_id] for place in head_places]))
+        emptied = locked.keys() - {place.sequence_id for place in first_places}
+        if emptied:
+            writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", emptied))
 
-    writes = []
-    if head_places:
-        writes.append(update_statement(tx, [locked[place.sequence_id] for place in head_places]))
-    emptied = locked.keys() - {place.sequence_id for place in first_places}
-    if emptied:
-        writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", emptied))
-
-    heads = [(tasks[place.task_id], place.due_at) for place in head_places if place.task_id in tasks]
-    has_skipped_head = len(heads) < len(head_places)
-    if still_running or has_skipped_head:
-        tx.after_commit(recheck_expected.set)
-    return _new_heads(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
+        heads = [(tasks[place.task_id], place.due_at) for place in head_places if place.task_id in tasks]
+        has_skipped_head = len(heads) < len(head_places)
+        if still_running or has_skipped_head:
+            tx.after_commit(recheck_expected.set)
+        return _new_heads(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
 
 
 def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
@@ -174,6 +179,12 @@ def sequence_id(namespace_id: str, key: str) -> str:
 def is_behind(task: Task | TaskRow) -> bool:
     available_at = task.available_at if isinstance(task.available_at, int) else from_datetime(task.available_at)
     return available_at == NEVER_AT and not task.attempts and task.state not in FINAL_STATES
+
+
+def require_turn(task: TaskRow, reason: str) -> None:
+    """Raises FailedPrecondition for a task that would run ahead of the earlier ones of its sequence."""
+    if is_behind(task):
+        raise rows.wrong_state(task, reason, "the task waits for an earlier task of its sequence")
 
 
 def with_successors(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:

@@ -173,8 +173,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "{column} + %s <= max_{column} + 1)",
                 (
                     "tasks_app/domain/core/claims/capacity.py",
-                    "queue.after(ledger.running_change(limits.queue_id))",
-                    "queue.after(ledger.running_change(limits.queue_id) - 1)",
+                    "queue.after(ledger.counters.running_change(limits.queue_id))",
+                    "queue.after(ledger.counters.running_change(limits.queue_id) - 1)",
                 ),
             ),
             Bug(
@@ -475,7 +475,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a failure does not halt its sequence",
                 r"scan \S+ overlapped",
-                "tasks_app/domain/core/ledger/transitions.py",
+                "tasks_app/domain/sequences/sequences.py",
                 "leaves=not halts_sequence",
                 "leaves=True",
             ),

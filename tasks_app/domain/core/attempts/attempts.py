@@ -19,7 +19,7 @@ from tasks_app.domain.core.attempts import finishing, renewing, starting
 from tasks_app.domain.core.attempts.starting import StartBatch
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
-from tasks_app.domain.fairness.backlogs import KeyLimit
+from tasks_app.domain.limits.start_limits import BudgetConflict, KeyLimit
 from tasks_app.domain.workflows import waits
 from tasks_app.rules.attempt_items import (
     FREES_SLOT,
@@ -73,7 +73,8 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
 
     finished = finishing.finish_all(ledger, batch.tasks, finishes)
     released = [release_one(ledger, batch.tasks, item.ref) for item in releases]
-    batch.free_finished_slots(ledger)  # The limits were read before those attempts ended.
+    # The limits were read before those attempts ended.
+    batch.limits.free_finished_slots(ledger.counters, ledger.keys.running_change)
     finished = [_with_successor(ledger, batch, item, result) for item, result in zip(finishes, finished, strict=True)]
     started = starting.start_all(ledger, batch, starts)
 
@@ -115,7 +116,7 @@ def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
             return _move_once(items, wait=wait)
-        except starting.BudgetConflict, KeyLimit:
+        except BudgetConflict, KeyLimit:
             continue
     # Other transactions kept spending the budgets first. Tasks with a rate limit get LIMITED, so that the rest start.
     return _move_once(items, wait=wait, refuse_rate_limited=True)
@@ -125,7 +126,7 @@ def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool =
     def run(tx: Tx) -> list[Result]:
         batch = lock(tx, items, wait=wait)
         if refuse_rate_limited:
-            batch.treat_budgets_as_spent()
+            batch.limits.treat_budgets_as_spent()
         ledger = Ledger(tx)
         results = move_in(ledger, batch, items)
         starting.flush_and_spend(ledger, batch)

@@ -31,7 +31,7 @@ from tasks_app.domain.core.records.inquiry_rows import Declarations
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.workflows import steps, waits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
-from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
+from tasks_app.limits import HORIZON_MS_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import Attempt, Task
 from tasks_app.observability import telemetry
 from tasks_app.observability.task_metrics import recorder
@@ -40,7 +40,6 @@ from tasks_app.rules.attempt_items import (
     AttemptRef,
     ErrorReport,
     FinishItem,
-    Hold,
     Result,
     Snooze,
     Wait,
@@ -97,7 +96,7 @@ def _finish_running(
         return Result(attempt_id, Answer.INVALID, message=message)
     _record_metrics(tx, row, item, ending)
     if item.snooze is not None:
-        _hold_other_tasks(ledger, row, item.snooze)
+        ledger.holds.add(item.snooze, row.queue_id, row.fairness_key, tx.now_us)
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
     _move_task(ledger, row, ending, item)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
@@ -203,15 +202,6 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
         tx.after_commit(lambda: recorder.ran((row.queue_id, row.handler_ref), run_seconds))
     elif ending.losses > row.losses:
         tx.after_commit(telemetry.LEASES_LOST.inc)
-
-
-def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
-    """A task that *snoozes* asks to run later. Its hold applies even if it ends: others may meet the same limit."""
-    until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
-    if snooze.hold is Hold.QUEUE:
-        ledger.holds.add(row.queue_id, None, until)
-    elif snooze.hold is Hold.FAIRNESS_KEY and row.fairness_key is not None:
-        ledger.holds.add(row.queue_id, row.fairness_key, until)
 
 
 def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -> None:

@@ -4,12 +4,10 @@ Limits and credentials may have changed since the claim, so a start checks them 
 `lock_and_authorize`, `start_all` and `flush_and_spend`, in that order.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.attempts.renewing import lease_end
@@ -17,10 +15,10 @@ from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
-from tasks_app.domain.limits import key_gates, queue_limits
-from tasks_app.domain.limits.key_gates import KeyGate
-from tasks_app.domain.limits.queue_limits import Gate, QueueLimits
-from tasks_app.domain.limits.quotas import spend_statement
+from tasks_app.domain.limits import queue_limits
+from tasks_app.domain.limits.queue_limits import QueueLimits
+from tasks_app.domain.limits.quotas import lock_queues
+from tasks_app.domain.limits.start_limits import StartLimits
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
 from tasks_app.domain.workflows import steps
 from tasks_app.errors import Unauthenticated
@@ -29,20 +27,6 @@ from tasks_app.observability import tallies, telemetry
 from tasks_app.observability.task_metrics import recorder
 from tasks_app.rules.attempt_items import Answer, Result, Starter, StartItem
 from tasks_app.states import Action, EventType, TaskState
-
-
-class BudgetConflict(Exception):
-    """Another transaction spent the start budget after this one had read it."""
-
-
-@dataclass(slots=True)
-class _StartLimits:
-    """The limits of a fairness key, a queue or an application, as one transaction uses them up."""
-
-    over_limit: int  # If positive, the number of reserved and running tasks beyond a lowered `max_running`.
-    budget: int | None  # starts left; None without a start rate
-    paused: bool
-    spent: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,29 +42,7 @@ class StartBatch:
     tasks: LockedTasks
     grants: Grants
     claim_rows: Sequence[Sequence[tuple[Any, ...]]]
-    queues: Mapping[str, _StartLimits]
-    applications: Mapping[str, _StartLimits]
-    keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
-
-    def limits_of(self, row: TaskRow) -> list[_StartLimits]:
-        limits = [self.applications[row.application_id], self.queues[row.queue_id]]
-        of_key = self.limits_of_key(row)
-        return limits if of_key is None else [of_key, *limits]
-
-    def limits_of_key(self, row: TaskRow) -> _StartLimits | None:
-        return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
-
-    def treat_budgets_as_spent(self) -> None:
-        for limits in (*self.queues.values(), *self.applications.values(), *self.keys.values()):
-            if limits.budget is not None:
-                limits.budget = 0
-
-    def free_finished_slots(self, ledger: Ledger) -> None:
-        """Counts the attempts that this transaction has ended. Call it once, before any start."""
-        for owner_id, limits in (*self.queues.items(), *self.applications.items()):
-            limits.over_limit += ledger.running_change(owner_id)
-        for (queue_id, key), limits in self.keys.items():
-            limits.over_limit += ledger.keys.running_change(queue_id, key)
+    limits: StartLimits
 
 
 def lock_and_authorize(
@@ -110,20 +72,9 @@ def lock_and_authorize(
         credential_id: authorized_consumer(tx, rows)
         for credential_id, rows in zip(credential_ids, principal_rows, strict=True)
     }
-    queues: dict[str, _StartLimits] = {}
-    applications: dict[str, _StartLimits] = {}
-    for of_queue in limits.values():
-        queues[of_queue.queue_id] = _start_limits(tx, of_queue.queue, paused=of_queue.paused)
-        applications[of_queue.application_id] = _start_limits(tx, of_queue.application)
-    starting = [tasks.rows[task_id] for task_id in task_ids if task_id in tasks.rows]
-    return StartBatch(
-        tasks,
-        Grants(limits, consumers),
-        claim_rows=tasks.also_read[len(queries) :],
-        queues=queues,
-        applications=applications,
-        keys=_key_limits(tx, [row for row in starting if limits[row.queue_id].has_key_limits]),
-    )
+    start_limits = StartLimits()
+    start_limits.load(tx, limits, [tasks.rows[task_id] for task_id in task_ids if task_id in tasks.rows])
+    return StartBatch(tasks, Grants(limits, consumers), tasks.also_read[len(queries) :], start_limits)
 
 
 def _lock_without_starts(
@@ -132,25 +83,7 @@ def _lock_without_starts(
     tasks = LockedTasks(tx, task_ids, wait=wait, with_clock=claim_queries)
     limit_rows, *claim_rows = tasks.also_read  # Without `claim_queries`, the only result is the clock.
     limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
-    return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
-
-
-def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
-    keys_by_queue: dict[str, set[str]] = defaultdict(set)
-    for row in rows:
-        if row.fairness_key is not None:
-            keys_by_queue[row.queue_id].add(row.fairness_key)
-    limits = {}
-    for queue_id, keys in keys_by_queue.items():
-        for key, gate in key_gates.read(tx, queue_id, keys).items():
-            is_paused = gate.paused or gate.held_until > tx.now_us
-            limits[queue_id, key] = _start_limits(tx, gate, paused=is_paused)
-    return limits
-
-
-def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
-    starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
-    return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
+    return StartBatch(tasks, Grants(limits), claim_rows, StartLimits())
 
 
 def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
@@ -189,7 +122,7 @@ def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
     row = batch.tasks.rows.get(item.ref.task_id)
     if row is None:
         return item.ref.task_id in batch.tasks.busy
-    return bool(row.steps) or any(limits.budget is not None for limits in batch.limits_of(row))
+    return bool(row.steps) or batch.limits.has_rate(row)
 
 
 def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:
@@ -221,7 +154,8 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)
-        _spend_start_of_fairness_key(ledger, batch, row)
+        if row.fairness_key is not None and batch.limits.key_has_rate(row.queue_id, row.fairness_key):
+            ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
         lease_until = move_to_running(ledger, row, item.starter)
         return Result(ref.attempt_id, answer, lease_until=lease_until)
     if answer is Answer.EXPIRED:
@@ -229,12 +163,6 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
     else:
         ledger.move(row, TaskState.READY)
     return Result(ref.attempt_id, answer)
-
-
-def _spend_start_of_fairness_key(ledger: Ledger, batch: StartBatch, row: TaskRow) -> None:
-    key_limits = batch.limits_of_key(row)
-    if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
-        ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
 
 
 def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
@@ -247,24 +175,14 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
         return Answer.LEASE_LOST
     if row.is_past_deadline(tx.now_us):
         return Answer.EXPIRED
-    if batch.queues[row.queue_id].paused:
-        return Answer.QUEUE_PAUSED
     queue = batch.grants.queues[row.queue_id]
+    if queue.paused:
+        return Answer.QUEUE_PAUSED
     if row.handler_ref in queue.paused_handlers:
         return Answer.LIMITED
     if queue.held_until or ledger.holds.covers(row.queue_id, row.fairness_key):
         return Answer.LIMITED
-    all_limits = batch.limits_of(row)
-    for limits in all_limits:
-        if limits.over_limit > 0:
-            limits.over_limit -= 1  # The refused task gives up its reservation.
-            return Answer.LIMITED
-    is_paused_or_out_of_starts = any(limits.paused or limits.spent == limits.budget for limits in all_limits)
-    if is_paused_or_out_of_starts or not steps_fit:
-        return Answer.LIMITED
-    for limits in all_limits:
-        limits.spent += 1
-    return Answer.STARTED
+    return Answer.STARTED if batch.limits.admit(row, is_refused=not steps_fit) else Answer.LIMITED
 
 
 def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
@@ -293,25 +211,11 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
 def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
     """Raises BudgetConflict or KeyLimit after a lost race."""
-    tx = ledger.tx
-    queues_to_spend_from = {
-        queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent
-    }
+    queues_to_spend_from = batch.limits.queues_to_spend_from
     if queues_to_spend_from and ledger.changed_queues:
-        # Queues must be locked before applications, but the last flush locks applications before `_spend` updates
+        # Queues must be locked before applications, but the last flush locks applications before `spend` updates
         # queues.
         ledger.flush(is_last=False)
-        queue_ids = sorted(queues_to_spend_from | ledger.changed_queues)
-        queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
-        tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", queue_ids)
+        lock_queues(ledger.tx, queues_to_spend_from | ledger.changed_queues)
     ledger.flush()
-    _spend(tx, "orbit_queue", "queue_id", batch.queues)
-    _spend(tx, "orbit_application", "application_id", batch.applications)
-
-
-def _spend(tx: Tx, table: str, key: str, limits_by_id: Mapping[str, _StartLimits]) -> None:
-    for owner_id, limits in sorted(limits_by_id.items()):
-        if limits.budget is not None and limits.spent:
-            statement = spend_statement(table, key, owner_id, amount=limits.spent, now_us=tx.now_us)
-            if tx.execute(*statement) != 1:
-                raise BudgetConflict
+    batch.limits.spend(ledger.tx)

@@ -112,7 +112,7 @@ def _candidates_from_rows(
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
-    candidates = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)
+    candidates = key_candidates.read(ledger, seeks, capacity, tried)
     plain_seeks = [seek for seek in seeks if seek.queue_id not in capacity.fairness.queues]
     if plain_seeks:
         extra = len(tried) + capacity.contention.spares
@@ -120,17 +120,6 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
         untried = [candidate for candidate in ready_index.candidates_of(rows) if candidate.task_id not in tried]
         candidates += _first_of_each_queue(untried, capacity)
     return sorted(candidates)
-
-
-def _read_queues_with_fairness_keys(
-    ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
-) -> list[Candidate]:
-    reads = []
-    for queue_id in sorted(capacity.fairness.queues):
-        own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
-        if own_seeks:
-            reads.append(key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried))
-    return list(chain.from_iterable(ready_index.run_together(ledger.tx, reads)))
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:

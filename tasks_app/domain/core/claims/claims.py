@@ -15,15 +15,17 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, run_transaction, run_verified_transaction
 from tasks_app.domain.core.attempts.starting import Grants
 from tasks_app.domain.core.claims import candidates as claim_candidates
-from tasks_app.domain.core.claims import capacity, index_bookmarks, lookahead, reservation
+from tasks_app.domain.core.claims import index_bookmarks, lookahead, reservation
 from tasks_app.domain.core.claims.candidates import FirstRead
 from tasks_app.domain.core.claims.capacity import Capacity
 from tasks_app.domain.core.claims.crash_isolation import CrashIsolation
 from tasks_app.domain.core.claims.ready_index import Seek
-from tasks_app.domain.core.claims.reservation import LockedCandidates, ResourcePermits
+from tasks_app.domain.core.claims.reservation import LockedCandidates
 from tasks_app.domain.core.claims.values import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.quotas import RunningLimit
+from tasks_app.domain.limits.start_limits import confirm_budgets
 from tasks_app.models import Task
 from tasks_app.observability import telemetry
 
@@ -107,7 +109,9 @@ def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOu
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
     """Checks the start rates again, just before the commit. Raises RunningLimit."""
-    capacity.confirm_budgets(tx, outcome)
+    if outcome.has_start_rate and outcome.offers:
+        queue_ids = {offer.task.queue_id for offer in outcome.offers}
+        confirm_budgets(tx, outcome.offers[0].task.application_id, queue_ids)
     crash_points.point("claim.before_commit")
 
 
@@ -151,7 +155,7 @@ class Selection:
         self._grants = grants
         self._capacity = capacity
         self._seeks = seeks
-        self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
+        self._permits = resource_keys.Permits(ledger.tx, wait=wait_for_resource_keys)
         self._isolation = CrashIsolation(ledger, request.claimant)
         self._tried: set[str] = set()
         self._left_to_others = False

@@ -78,56 +78,15 @@ def _offer_from(row: Sequence[Any]) -> Offer:
     return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
-class ResourcePermits:
-    """The free permits of the resource keys that one claim has locked."""
-
-    def __init__(self, tx: Tx, *, wait: bool) -> None:
-        self._tx = tx
-        self._wait = wait
-        self._free: dict[int, int | None] = {}  # by resource key; None if another transaction has locked the key
-
-    @property
-    def has_resource_keys(self) -> bool:
-        return bool(self._free)
-
-    @property
-    def skipped_a_resource_key(self) -> bool:
-        return None in self._free.values()
-
-    def lock(self, offers: Sequence[Offer]) -> None:
-        """Locks the tasks' resource keys, in id order.
-
-        In a later call, waiting for a key that sorts before a locked one could deadlock, so it is skipped. The
-        transaction that has it then updates the tasks that wait for it.
-        """
-        refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
-        highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
-        for ref in sorted(refs - self._free.keys()):
-            skip_locked = not self._wait or ref < highest_locked
-            self._free[ref] = resource_keys.free_permits(self._tx, ref, skip_locked=skip_locked)
-
-    def acquire(self, task: TaskRow) -> bool:
-        if task.resource_ref is None:
-            return True
-        free = self._free[task.resource_ref]
-        if free is None:
-            return False
-        if free == 0:
-            resource_keys.hide_from_claims(self._tx, task.task_id)
-            return False
-        self._free[task.resource_ref] = free - 1
-        return True
-
-
 def assign_tasks(
     ledger: Ledger,
     request: ClaimRequest,
     locked: LockedCandidates,
     capacity: Capacity,
-    permits: ResourcePermits,
+    permits: resource_keys.Permits,
     isolation: CrashIsolation,
 ) -> list[Offer]:
-    permits.lock(locked.unassigned)
+    permits.lock({offer.task.resource_ref for offer in locked.unassigned if offer.task.resource_ref is not None})
     too_early = _waiting_for_other_runs(ledger, locked.unassigned)
     assigned: list[Offer] = []
     for offer in locked.unassigned:
@@ -146,7 +105,7 @@ def assign_tasks(
             continue
         if not isolation.admit(task):
             continue
-        if not permits.acquire(task):
+        if task.resource_ref is not None and not permits.acquire(task.resource_ref, task.task_id):
             continue
         may_start = _may_start(task, request, locked.consumer, capacity)
         if may_start and task.retry_mode != RetryMode.SAFE:

@@ -13,7 +13,7 @@ A transaction can `flush` more than once, for example so that its claim sees the
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,17 +29,16 @@ from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.core.ledger.statements import TaskUpdate, update_attempts, update_tasks
 from tasks_app.domain.core.records import inquiry_rows, tags
 from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.domain.fairness import backlogs, deferred, ledger_keys
-from tasks_app.domain.fairness.changes import Group, KeyChanges
-from tasks_app.domain.limits import count_parts, resource_keys
+from tasks_app.domain.fairness.ledger_keys import LedgerKeys
+from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.holds import Holds
-from tasks_app.domain.limits.quotas import counter_statements
+from tasks_app.domain.limits.quotas import Counters
 from tasks_app.domain.sequences import sequences
 from tasks_app.observability import tallies, telemetry
 from tasks_app.observability.task_metrics import Ended, recorder
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
 from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, announcer, publish
-from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
+from tasks_app.states import FINAL_STATES, LEASED, AttemptState, EventType, Lane, TaskState
 
 _NO_LEASE: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
 
@@ -71,13 +70,10 @@ class Ledger:
         self.tx = tx
         self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache for finishing attempts
         self._checks_limits = checks_limits
-        self._queues: dict[str, tuple[int, int]] = {}  # by ID: the changes to the counts (unfinished, running)
-        self._applications: dict[str, tuple[int, int]] = {}
+        self.counters = Counters()
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
-        self.keys = KeyChanges()
+        self.keys = LedgerKeys()
         self.holds = Holds()
-        # by queue: the unwritten change in running tasks without a fairness key
-        self._keyless_running: Counter[str] = Counter()
         self._reset()
 
     def _reset(self) -> None:
@@ -127,7 +123,7 @@ class Ledger:
         columns = _columns_of_move(task, to, changes)
         if to in FINAL_STATES:
             columns["finished_at"] = self.tx.now_us
-            self._note_end_in_sequence(task, to)
+            self.sequences.note_end(task, to)
             self._note_end_in_tags(task, to)
             self._notify_parent(task)
             self._note_for_failure_watches(task, to, columns)
@@ -137,8 +133,9 @@ class Ledger:
 
         self._write(task, columns, event, data)
         self._count(task, before, to)
-        self._note_resource_key(task, before, to)
-        self._note_fairness_key(task, before, to)
+        if task.resource_ref is not None:
+            self._resources.note_move(task.resource_ref, (task.queue_id, task.handler_ref), before, to)
+        self.keys.note_move(task, before, to)
         if to is TaskState.READY:
             self._hint_work_added(task)
         task.state = to
@@ -155,12 +152,10 @@ class Ledger:
 
     def add(self, task: TaskRow) -> None:
         """Counts a task that this transaction inserts. `flush` checks the quotas and assigns its lane."""
-        self._add_to_counters(task, unfinished=1, running=0)
-        if task.fairness_key is not None:
-            self.keys.note_new_task(task.queue_id)
+        self.counters.add(task.queue_id, task.application_id, unfinished=1, running=0)
+        self.keys.note_added(task)
         if task.state is TaskState.READY:
             self._note_waiting_for_resource_key(task)
-            self._note_if_claimable(task)
 
     def postpone(self, task: TaskRow, *, until: int) -> None:
         """Hides a READY task from claims. A sweep calls `requeue_yielded` when the time is over."""
@@ -168,15 +163,14 @@ class Ledger:
             raise IllegalMove(f"{task.state} cannot be postponed")
         self.note(task, changes={"lane": Lane.YIELDED.value, "visible_at": until})
         self._note_waiting_for_resource_key(task)
-        if task.fairness_key is not None:
-            self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
+        self.keys.note_postponed(task)
 
     def requeue_yielded(self, task: TaskRow) -> None:
         if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
             raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")
         self.note(task, changes={"lane": _ready_lane(task).value, "visible_at": None})
         self._note_waiting_for_resource_key(task)
-        self._note_if_claimable(task)
+        self.keys.note_ready(task)
         self._hint_work_added(task)
 
     def count_retry(self, task: TaskRow) -> None:
@@ -216,17 +210,9 @@ class Ledger:
         if task.session_id is not None:
             self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
 
-    def running_change(self, queue_or_application_id: str) -> int:
-        counters = self._queues if queue_or_application_id in self._queues else self._applications
-        _unfinished, running = counters.get(queue_or_application_id, (0, 0))
-        return running
-
-    def keyless_running_change(self, queue_id: str) -> int:
-        return self._keyless_running[queue_id]
-
     @property
     def changed_queues(self) -> set[str]:
-        return {*self._queues, *self.keys.queues}
+        return {*self.counters.queues, *self.keys.queues}
 
     @property
     def makes_tasks_claimable(self) -> bool:
@@ -247,14 +233,12 @@ class Ledger:
         update = [update_tasks(self.tx, self._updates)] if self._updates else []
         self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
         self.keys.note_tasks_written()
-        self._keyless_running.clear()
         if is_last:
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
             self._hints += [_permit_freed(permit) for permit, count in self._freed.items() if count > 0]
             self._freed.clear()
-            self._queues.clear()
-            self._applications.clear()
-            self.keys = KeyChanges()
+            self.counters = Counters()
+            self.keys = LedgerKeys()
             self.holds = Holds()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
         if self._events:
@@ -262,7 +246,7 @@ class Ledger:
         self._reset()
 
     def _advance_sequences(self) -> None:
-        new_heads, writes = sequences.advance(self.tx, self.sequences)
+        new_heads, writes = self.sequences.advance(self.tx)
         self._statements += writes
         for task, available_at, is_ready in new_heads:
             if is_ready:
@@ -290,39 +274,26 @@ class Ledger:
 
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
         """Sends the writes. Keys can need further round trips: they are read under their lock after the tasks move."""
-        queues, applications = (self._queues, self._applications) if is_last else ({}, {})
         if self._resources:
             self._check_guards(self.tx.script(writes))
-            self.keys.note_opened(resource_keys.update_permits(self.tx, self._resources))
+            self.keys.note_opened(self._resources.update_permits(self.tx))
             writes = []
-        if is_last and self.holds:
+        if is_last:
+            self._run_with_counters(writes)
+        elif writes:
+            self._check_guards(self.tx.script(writes))
+
+    def _run_with_counters(self, writes: list[Query]) -> None:
+        if self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
-        parts = count_parts.this_process.parts_in(queues)
-        counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
-        if is_last and self.keys:
-            row_counts = self._run_with_fairness_keys(writes, counters, parts)
+        counters = self.counters.writes(checks_limits=self._checks_limits)
+        if self.keys:
+            row_counts = self.keys.write(self.tx, writes, counters)
         else:
-            row_counts = self.tx.script([*writes, *counters])
+            row_counts = self.tx.script([*writes, *counters.statements])
         if writes:
             self._check_guards(row_counts)
-        check_counters(row_counts[len(row_counts) - len(counters) :])
-
-    def _run_with_fairness_keys(self, writes: list[Query], counters: list[Query], parts: Collection[str]) -> list[int]:
-        """Returns row counts that begin with those of `writes` and end with those of `counters`."""
-        # Changes that only reorder keys without limits are kept in memory. Both `apply` functions run the statements
-        # in `after` first, and their own after those.
-        if deferred.is_possible(self.tx, self.keys, parts):
-            return deferred.apply(self.tx, self.keys, after=[*writes, *counters])
-        # The keys' rows may be changed only under their queue's lock. If the counter updates take that lock anyway, a
-        # transaction that only ends attempts can send them first. That usually saves the second round trip.
-        if self.keys.only_free_slots and self._counters_lock_queues_of_keys(parts):
-            return ledger_keys.apply(self.tx, self.keys, after=[*writes, *counters])
-        row_counts, key_writes = backlogs.recompute(self.tx, self.keys, task_writes=writes, also_lock=self._queues)
-        return row_counts + self.tx.script([*key_writes, *counters])
-
-    def _counters_lock_queues_of_keys(self, parts: Collection[str]) -> bool:
-        """Whether the counter updates lock the keys' queues. Updates of count parts do not."""
-        return all(self.running_change(queue_id) != 0 for queue_id in self.keys.queues) and not parts
+        counters.check(row_counts[len(row_counts) - len(counters.statements) :])
 
     def _check_guards(self, row_counts: list[int]) -> None:
         if self._updates and row_counts[0] != len(self._updates):
@@ -394,7 +365,7 @@ class Ledger:
         unfinished = -1 if to in FINAL_STATES else 0
         running = (to in LEASED) - (before in LEASED)
         if unfinished or running:
-            self._add_to_counters(task, unfinished=unfinished, running=running)
+            self.counters.add(task.queue_id, task.application_id, unfinished=unfinished, running=running)
         permit = _Permit(task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
         if running:
             self._freed[permit] -= running
@@ -403,11 +374,6 @@ class Ledger:
             repeats_last_hint = hint in self._hints[-1:]
             if not repeats_last_hint:
                 self._hints.append(hint)
-
-    def _add_to_counters(self, task: TaskRow, *, unfinished: int, running: int) -> None:
-        for counters, owner_id in ((self._queues, task.queue_id), (self._applications, task.application_id)):
-            unfinished_so_far, running_so_far = counters.get(owner_id, (0, 0))
-            counters[owner_id] = unfinished_so_far + unfinished, running_so_far + running
 
     def _hint_about(self, task: TaskRow, kind: HintKind, **more: Any) -> None:
         self.hint(Hint(kind, namespace_id=task.namespace_id, queue_id=task.queue_id, task_id=task.task_id, **more))
@@ -427,10 +393,6 @@ class Ledger:
         inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
         return True
 
-    def _note_end_in_sequence(self, task: TaskRow, to: TaskState) -> None:
-        halts_sequence = to is TaskState.FAILED and not task.sequence_continues
-        self.sequences.note_end(task, leaves=not halts_sequence)
-
     def _note_end_in_tags(self, task: TaskRow, to: TaskState) -> None:
         if task.tags is not None:
             self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
@@ -447,38 +409,9 @@ class Ledger:
         if task.is_sensitive:
             self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
 
-    def _note_resource_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
-        if task.resource_ref is None:
-            return
-        permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
-        starts_or_stops_waiting = TaskState.READY in (before, to)
-        group = (task.queue_id, task.handler_ref) if starts_or_stops_waiting else None
-        self._resources.note(task.resource_ref, held=permits_taken, group=group)
-        if to is TaskState.UNKNOWN:  # The task may still be running, so it gets a permit even if none is free.
-            self._resources.forced[task.resource_ref] += permits_taken
-
     def _note_waiting_for_resource_key(self, task: TaskRow) -> None:
         if task.resource_ref is not None:
             self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
-
-    def _note_fairness_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
-        running = (to in LEASED) - (before in LEASED)
-        if task.fairness_key is None:
-            self._keyless_running[task.queue_id] += running
-            return
-        if running or before is TaskState.READY:
-            change = self.keys.of(task.queue_id, task.fairness_key)
-            change.slots += running
-            change.may_be_empty |= before is TaskState.READY
-        if running > 0:
-            self.keys.note_claim(task.queue_id, task.fairness_key, is_started=to is TaskState.RUNNING)
-        if to is TaskState.READY:
-            self._note_if_claimable(task)
-
-    def _note_if_claimable(self, task: TaskRow) -> None:
-        """A task with a resource key becomes claimable only when it gets a permit."""
-        if task.fairness_key is not None and task.lane == Lane.OPEN:
-            self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
 
 def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | None) -> dict[str, Any]:

@@ -182,7 +182,7 @@ def test_too_few_permits_refuse_the_transaction(tenant: Tenant):
     changes = resource_keys.Changes()
     changes.note(f.key_row(tenant).resource_ref, held=2, group=None)
     with f.refused(NoPermit):
-        run_transaction(lambda tx: resource_keys.update_permits(tx, changes))
+        run_transaction(changes.update_permits)
 
 
 # -- nobody is forgotten

@@ -10,6 +10,9 @@ from tasks_app.contract.task_fields import Retry
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import RetryMode
 
+_THROTTLE_US_MIN: Final = 100 * US_PER_MS
+THROTTLE_US_MAX: Final = 1000 * US_PER_MS
+
 
 @dataclass(frozen=True)
 class RetryPolicy:
@@ -65,3 +68,11 @@ def retry_at(
     delay_ms = backoff_ms(policy, attempt_n, random_unit) if retry_after_ms is None else retry_after_ms
     at = now_us + delay_ms * US_PER_MS
     return at if deadline_at is None or at < deadline_at else None
+
+
+def throttle_us(excess_repeats: int) -> int:
+    """Returns the delay of a task that has come back without progress this many times more than is normal."""
+    if excess_repeats <= 0:
+        return 0
+    doublings = min(excess_repeats - 1, 10)
+    return min(_THROTTLE_US_MIN << doublings, THROTTLE_US_MAX)

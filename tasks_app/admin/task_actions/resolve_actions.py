@@ -21,8 +21,9 @@ from tasks_app.admin.task_actions.task_forms import (
     seen_corrections,
     seen_state,
 )
-from tasks_app.domain.core.reconciliation import Decision, Verdict, correct_step, reconcile
+from tasks_app.domain.core.reconciliation import Decision, Verdict, reconcile
 from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.workflows.step_decisions import correct_step
 from tasks_app.models import Step, Task
 from tasks_app.states import Steps, StepState, TaskState
 

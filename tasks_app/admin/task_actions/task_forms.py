@@ -15,8 +15,8 @@ from tasks_app.admin.display.json_viewer import compact, pretty_print
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import FormData, StrOrPromise
 from tasks_app.contract import celery_calls
-from tasks_app.domain.core.reconciliation import count_corrections
 from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.workflows.step_decisions import count_corrections
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.models import Handler, Namespace, Queue, Step, Task

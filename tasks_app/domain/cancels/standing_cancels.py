@@ -11,6 +11,7 @@ shares its queue, so it matches the same filter.
 import json
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple, Self
 
@@ -22,13 +23,15 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.references import idempotency_keys
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.queries import reads
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind, Task
-from tasks_app.states import TaskState
+from tasks_app.states import EventType, TaskState
 
 TRANSIT_US_MAX: Final = US_PER_SECOND
 _CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
@@ -84,6 +87,11 @@ class StandingCancel(NamedTuple):
         has_wanted_state = criteria.states is None or task.state in criteria.states
         return is_in_period and has_wanted_state and criteria.matches(task)
 
+    def apply(self, ledger: Ledger, new_task: TaskRow) -> None:
+        data = {"reason": self.reason} if self.reason else None
+        ledger.move(new_task, TaskState.CANCELED, event=EventType.CANCELED, data=data)
+        ledger.write_audit(self.actor, "task.cancel", new_task, revision=new_task.revision - 1, reason=self.reason)
+
 
 def store(namespace_ids: Sequence[str], cancel: StandingCancel) -> None:
     """A duplicate does no harm. The caller must have checked the actor's permission."""
@@ -105,19 +113,43 @@ def store(namespace_ids: Sequence[str], cancel: StandingCancel) -> None:
     run_idempotent_transaction(run)
 
 
-def query(namespace_id: str, enqueued_at: int) -> Query:
-    return (
-        "SELECT enqueued_before, criteria, actor_kind, actor, reason FROM orbit_standing_cancel"
-        " WHERE namespace_id = %s AND enqueued_before > %s ORDER BY enqueued_before",
-        [namespace_id, enqueued_at],
-    )
+class StandingCancels:
+    """The standing cancels that may cover the submissions of one transaction."""
 
+    def __init__(self, namespace_id: str, first_enqueued_at: int | None) -> None:
+        """`first_enqueued_at` is None if no submission comes from an outbox."""
+        self._namespace_id = namespace_id
+        self._first_enqueued_at = first_enqueued_at
+        self._cancels: list[StandingCancel] = []
 
-def exists(namespace_id: str, enqueued_at: int | None) -> Query:
-    if enqueued_at is None:
-        return "FALSE", ()
-    sql, params = query(namespace_id, enqueued_at)
-    return f"EXISTS ({sql})", params
+    def exists_sql(self) -> Query:
+        """Returns a condition to add to another query. `load` is needed only if it is true."""
+        if self._first_enqueued_at is None:
+            return "FALSE", ()
+        sql, params = self._query()
+        return f"EXISTS ({sql})", params
+
+    def load(self, tx: Tx) -> None:
+        self._cancels = [StandingCancel.from_row(*row) for row in tx.rows(*self._query())]
+
+    def covering(self, task: TaskView, key: str, enqueued_at: int | None, *, has_delay: bool) -> StandingCancel | None:
+        if enqueued_at is None:
+            return None
+        if has_delay:  # A cancel of scheduled tasks covers it even if its delay has passed since.
+            task = replace(task, state=TaskState.SCHEDULED)
+        for cancel in self._cancels:
+            if not cancel.covers(task, enqueued_at):
+                continue
+            if not _keys_caused_by_cancel([self._namespace_id], cancel.criteria, {task.task_id: key}):
+                return cancel
+        return None
+
+    def _query(self) -> Query:
+        return (
+            "SELECT enqueued_before, criteria, actor_kind, actor, reason FROM orbit_standing_cancel"
+            " WHERE namespace_id = %s AND enqueued_before > %s ORDER BY enqueued_before",
+            [self._namespace_id, self._first_enqueued_at],
+        )
 
 
 def clock_correction(sent_at: int) -> int:
@@ -153,11 +185,11 @@ def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids:
         submitted = with_ids(Task, key_owners.values()).filter(reference__isnull=False)
         keys_by_owner = idempotency_keys(list(submitted.values_list("task_id", flat=True)))
         keys = {task_id: keys_by_owner.get(owner_id, "") for task_id, owner_id in key_owners.items()}
-        caused |= keys_caused_by_cancel(namespace_ids, criteria, keys)
+        caused |= _keys_caused_by_cancel(namespace_ids, criteria, keys)
     return caused
 
 
-def keys_caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, keys: Mapping[str, str]) -> set[str]:
+def _keys_caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, keys: Mapping[str, str]) -> set[str]:
     causes = {task_id: cause_in(key) for task_id, key in keys.items()}
     canceled = with_ids(Task, set(causes.values()) - {None}).filter(_WAS_CANCELED, namespace_id__in=namespace_ids)
     views = reads.summaries(list(canceled.values_list("task_id", flat=True)))

@@ -6,6 +6,8 @@ records a decision about an outcome that is unknown.
 Most operations lock their tasks (`records`), collect the changes in a `Ledger`, and write them with `flush`. A function
 whose name ends in `_in` runs in a transaction that its caller has opened.
 
+Each feature's docstring lists the entry points that the core uses, and `.importlinter` allows no other module.
+
 - A *budget* is the number of starts that a rate limit still allows.
 - The *recovery* follows the restore of a backup, and *marks* each task that may have run since with `restored_at`.
 """

@@ -6,4 +6,10 @@ one task does.
 
 A task is *stopping* while it runs although it was canceled. A key's row names its *newest* task. A second row, the
 *loan*, can name a *borrower*: another task with that key that may still run.
+
+The core enters here:
+
+    accept   `merges.Merges` and `unique_keys.new_task_id`
+    claim    `earlier_runs.must_wait`
+    sweep    `overlaps.postponements`
 """

@@ -15,15 +15,17 @@ wake it.
 
 import hashlib
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Task, UniqueKey
+from tasks_app.states import TaskState
 
 RECHECK_US: Final = US_PER_SECOND // 2
 
@@ -75,6 +77,13 @@ def loan_id(key_id: str) -> str:
 def _stored_id(parts: list[str]) -> str:
     """The IDs are stored, so the format must never change."""
     return hashlib.sha256(json.dumps(parts).encode("ascii")).hexdigest()[:32]
+
+
+def postponements(tx: Tx, tasks: Iterable[TaskRow]) -> dict[str, int]:
+    """Returns when to check again each scheduled task whose first start must wait for a stopping task, by ID."""
+    first_starts = {task.task_id: task for task in tasks if task.state is TaskState.SCHEDULED and not task.attempts}
+    waiting = with_key_of_stopping_task(tx, first_starts)
+    return {task_id: next_check_at(tx.now_us, first_starts[task_id].deadline_at) for task_id in waiting}
 
 
 def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:

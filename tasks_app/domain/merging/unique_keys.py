@@ -21,6 +21,7 @@ from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.values import IfHeld, Receipt, Submission
 from tasks_app.domain.merging import overlaps
 from tasks_app.domain.merging.overlaps import loan_id, with_key_of_stopping_task
+from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.sequences import sequences
 from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Operation
@@ -79,8 +80,11 @@ class UniqueKeys:
                 return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
         return None
 
-    def must_wait(self, request: SubmitRequest) -> bool:
-        return any(task.delays_next for task in self._tasks_with_key(request))
+    def delayed_for_stopping_task(self, request: SubmitRequest, task: TaskView, now_us: int) -> TaskView:
+        if not any(earlier.delays_next for earlier in self._tasks_with_key(request)):
+            return task
+        available_at = max(task.available_at, overlaps.next_check_at(now_us, task.deadline_at))
+        return replace(task, state=TaskState.SCHEDULED, available_at=available_at)
 
     def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool, may_borrow: bool = False) -> None:
         key_id = _key_id(request)

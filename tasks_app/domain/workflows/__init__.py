@@ -9,4 +9,12 @@ ended one, its *original*.
 The *roots* of a cancel are the tasks that its caller names. A *blocker* is a task whose end would let another start. A
 large cancel makes two *passes*, and leaves the blockers to the second. A task that several calls share is canceled only
 when all those calls are *withdrawn*, and is *wanted* until then.
+
+The core enters here:
+
+    accept      `new_children.admit`
+    start       `steps.StartingSteps`
+    finish      `waits.suspend`, and `steps.open_step_as_details` for an error
+    sweep       `waits.held_back_since`
+    reconcile   `step_decisions.require_open_step` and `resolve_open_step`
 """

@@ -1,10 +1,11 @@
-"""Keeps the replay of a parent from repeating the children of the tasks that it continues.
+"""Admits a task that is submitted as a child: its parent must be running, and must not have submitted it already.
 
-A child's idempotency key contains its parent's ID, so the replay submits the same child under a new key. The earlier
-child is found by putting the original's ID in place of the replay's.
+The replay of a parent must not repeat the children of the tasks that it continues. A child's idempotency key contains
+its parent's ID, so the replay submits the same child under a new key. The earlier child is found by putting the
+original's ID in place of the replay's.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -13,50 +14,88 @@ from msgspec.structs import replace
 from tasks_app import errors
 from tasks_app.contract.gathers import key_prefix
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.cancels.standing_cancels import StandingCancel
 from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import TaskRow, lock
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.values import Receipt, Submission
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.queries.tree_links import chains
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.workflows.children import is_flow
 from tasks_app.domain.workflows.inheritance import NEVER_STARTED
+from tasks_app.domain.workflows.trees import cancel_of_late_child
 from tasks_app.models import Operation, Task
 from tasks_app.rules import submission_request
-from tasks_app.states import EventType
+from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.states import EventType, TaskState
 from tasks_app.wire.strict_json import canonical, parse_document
 
 
-class Match(NamedTuple):
-    """`receipt` is that of an earlier child to reuse. If neither member is set, the child is a new task."""
+class NewChild(NamedTuple):
+    parent: TaskRow | None
+    receipt: Receipt | None = None  # of an earlier child to reuse
+    link: Callable[[Tx, TaskView], None] | None = None  # makes the inserted task an earlier child's replay
 
-    receipt: Receipt | None = None
-    link: Callable[[Tx, TaskView], None] | None = None  # makes the inserted task the earlier child's replay
+    def tree_cancel(self, request: SubmitRequest) -> StandingCancel | None:
+        return None if self.parent is None or request.undo else cancel_of_late_child(self.parent)
 
 
-_NO_MATCH: Final = Match()
+_NO_PARENT: Final = NewChild(None)
 
 
-def match(tx: Tx, principal: Principal, parent: TaskRow | None, submission: Submission) -> Match:
+def admit(tx: Tx, principal: Principal, locked: Mapping[str, TaskRow], submission: Submission) -> NewChild:
+    request = submission.request
+    if request.parent_task_id is None:
+        return _NO_PARENT
+    parent = locked.get(request.parent_task_id)
+    if parent is not None:
+        _require_in_scope(principal, parent)
+    if parent is None or not _may_publish(tx, principal, parent, request):
+        reason = "is not the current token of a running parent"
+        message = "the parent is not running under this fencing token"
+        raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
+    if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
+        message = "the parent is a flow that is being canceled"
+        raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
+    return NewChild(parent) if parent.replayed_from is None else _child_of_replay(tx, principal, parent, submission)
+
+
+def _require_in_scope(principal: Principal, parent: TaskRow) -> None:
+    """A parent waits for its children, so adding one changes it."""
+    if parent.namespace_id == principal.namespace_id and not principal.in_scope(parent.queue_id):
+        message = "the parent's queue is outside the credential's scope"
+        raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
+
+
+def _may_publish(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
+    """Whether the token is that of a running attempt, or of atomic work whose children an inquiry submits."""
+    if parent.namespace_id != principal.namespace_id or str(parent.fencing_token) != request.parent_fencing_token:
+        return False
+    if parent.state is TaskState.RUNNING:
+        return parent.has_lease(tx.now_us)
+    return inquiry_rows.is_commit_in_question(parent)
+
+
+def _child_of_replay(tx: Tx, principal: Principal, parent: TaskRow, submission: Submission) -> NewChild:
     """Compares a submission with the child that an original of its parent has submitted in its place.
 
     Raises IdempotencyConflict if the earlier child is another call, as a later attempt of the same parent would.
     """
-    if parent is None or parent.replayed_from is None:
-        return _NO_MATCH
     first_task_id, is_corrected = Task.objects.values_list("first_task_id", "is_corrected").get(pk=parent.task_id)
     earlier = None if first_task_id is None else _earlier_record(tx, parent, first_task_id, submission.key)
     if earlier is None:
-        return _NO_MATCH
+        return NewChild(parent)
     original_id, record = earlier
     never_started = _lock_if_never_started(tx, record.task_id, before=parent.created_at)
     if never_started is not None:
-        return Match(link=partial(_link_as_replay, never_started))
+        return NewChild(parent, link=partial(_link_as_replay, never_started))
     if _is_same_call(principal, record, submission, original_id):
         principal.require_queue(record.queue_id)
-        return Match(Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True))
+        return NewChild(parent, Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True))
     if is_corrected:  # An operator has edited the replay's input, so its children may differ.
-        return _NO_MATCH
+        return NewChild(parent)
     details = duplicates.conflict_details(principal, record, submission)
     reason = "was used with different content by the task that the parent replays"
     raise errors.IdempotencyConflict.about("idempotency_key", reason, **details)

@@ -10,7 +10,7 @@ Workers report these events:
 import json
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from operator import attrgetter
 from typing import Any
@@ -28,7 +28,7 @@ from tasks_app.instants import format_rfc3339
 from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from tasks_app.models import Step, Task
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
+from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StartItem, StepEvent, StepItem
 from tasks_app.states import EventType, Steps, StepState
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
@@ -367,7 +367,31 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
     return records
 
 
-def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
+class StartingSteps:
+    """The recorded steps that workers receive with the starts of one transaction."""
+
+    def __init__(self, tx: Tx, tasks: LockedTasks, items: Sequence[StartItem]) -> None:
+        self._tx = tx
+        self._items = items
+        sessions: dict[str, str] = {}
+        for item in items:
+            row = tasks.rows.get(item.ref.task_id)
+            if row is not None and row.steps and item.starter.supports_steps:
+                sessions[row.task_id] = item.starter.session_id
+        self.too_large = _exceeding_frame_limit(tx, sessions) if sessions else set()
+        self._fitting = sessions.keys() - self.too_large
+
+    def add_to(self, results: list[Result]) -> list[Result]:
+        if not self._fitting:
+            return results
+        by_task = _for_workers(self._tx, self._fitting)
+        return [
+            replace(result, steps=by_task.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
+            for item, result in zip(self._items, results, strict=True)
+        ]
+
+
+def _exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     """Returns the tasks whose steps do not fit into the response to a worker that starts several tasks at once.
 
     `sessions` maps each task to the session that starts it.
@@ -387,7 +411,7 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     return exceeding
 
 
-def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
+def _for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
     found: dict[str, tuple[RecordedStep, ...]] = {}
     columns = "task_id, name, state, result, wait_kind"
     sql = f"SELECT {columns} {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number"

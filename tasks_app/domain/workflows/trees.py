@@ -178,9 +178,9 @@ def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: 
     return done
 
 
-def cancel_of_late_child(parent: TaskRow | None) -> StandingCancel | None:
+def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
     """Returns the cancel that covers a new child of this locked task, if its tree was canceled."""
-    if parent is None or parent.cancel_requested_at is None:
+    if parent.cancel_requested_at is None:
         return None
     request = _latest_request(parent)
     if _TREE_MARK not in request:

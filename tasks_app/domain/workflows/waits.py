@@ -21,31 +21,28 @@ from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.instants import NEVER_AT, US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import ErrorReport, Wait, error_json
+from tasks_app.rules.attempt_items import FinishItem, Wait, error_json
+from tasks_app.rules.retries import THROTTLE_US_MAX, throttle_us
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import EventType, Lane, Steps, TaskState
 
-# A task is throttled after this many restarts without progress, with exponential backoff between these intervals.
-IDLE_RESTARTS_FREE: Final = 5
-_FIRST_INTERVAL_US: Final = 100 * US_PER_MS
-_LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
+IDLE_RESTARTS_FREE: Final = 5  # A task is throttled after this many restarts without progress.
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
 
 
-def suspend(
-    ledger: Ledger,
-    row: TaskRow,
-    wait: Wait,
-    error: ErrorReport | None,
-    *,
-    is_postponed: bool = False,
-    is_snoozed: bool = False,
-) -> None:
-    """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
+def suspend(ledger: Ledger, row: TaskRow, item: FinishItem) -> None:
+    """Ends a running attempt in its wait or snooze. If there is nothing left to wait for, the task is due at once.
 
-    A wait with an `error` is a retry that a library such as Celery counts itself, outside Orbit's retry policy.
+    A wait with an error is a retry that a library such as Celery counts itself, outside Orbit's retry policy.
     """
     tx = ledger.tx
+    if item.snooze is None:
+        assert item.wait is not None
+        wait, error, is_postponed = item.wait, item.error, item.postponed
+    else:
+        wait, error, is_postponed = Wait(tx.now_us + item.snooze.after_ms * US_PER_MS), None, False
+        sql = "UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s"
+        ledger.also(sql, [wait.until, item.ref.attempt_id])
     until = None if wait.until is None else max(wait.until, tx.now_us)
     child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
     have_children_ended = wait.children and child_id is None
@@ -76,7 +73,7 @@ def suspend(
         return
     # By default, the ledger puts a SCHEDULED task in BACK_OFF, the lane of retries, which an operator may run early.
     # That suits a snoozed task. A task in any other wait would only wait again if it ran early, so it gets OPEN.
-    if is_snoozed:
+    if item.snooze is not None:
         data["snoozed"] = True
     elif state is TaskState.SCHEDULED:
         changes["lane"] = Lane.OPEN.value
@@ -113,19 +110,12 @@ def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
 
 def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
     started_at = row.started_at or tx.now_us
-    if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + _LONGEST_INTERVAL_US:
+    if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + THROTTLE_US_MAX:
         return due_at
     sql = "SELECT COALESCE(MAX(attempt), 0) FROM orbit_step WHERE task_id = %s AND state IN ('DONE', 'SIGNAL')"
     ((last_progress,),) = tx.rows(sql, [row.task_id])
-    return max(due_at, started_at + restart_interval_us(row.attempts - int(last_progress)))
-
-
-def restart_interval_us(idle_restarts: int) -> int:
-    excess = idle_restarts - IDLE_RESTARTS_FREE
-    if excess <= 0:
-        return 0
-    doublings = min(excess - 1, 10)
-    return min(_FIRST_INTERVAL_US << doublings, _LONGEST_INTERVAL_US)
+    idle_restarts = row.attempts - int(last_progress)
+    return max(due_at, started_at + throttle_us(idle_restarts - IDLE_RESTARTS_FREE))
 
 
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:

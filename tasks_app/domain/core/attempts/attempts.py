@@ -20,7 +20,6 @@ from tasks_app.domain.core.attempts.starting import StartBatch
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.limits.start_limits import BudgetConflict, KeyLimit
-from tasks_app.domain.workflows import waits
 from tasks_app.rules.attempt_items import (
     FREES_SLOT,
     Answer,
@@ -32,6 +31,7 @@ from tasks_app.rules.attempt_items import (
     Result,
     StartItem,
 )
+from tasks_app.rules.retries import throttle_us
 from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
 
 _RATE_LIMIT_RACES_MAX = 8
@@ -174,9 +174,7 @@ def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     """Delays a task that is claimed and released repeatedly."""
     # Every claim raises the fencing token by one, from 0 or from the time of a recovery.
     unstarted_claims = row.fencing_token - (row.restored_at or 0) - row.attempts - row.yields
-    excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
-    # This reuses the backoff of waits, which is 0 up to `IDLE_RESTARTS_FREE`.
-    delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
+    delay_us = throttle_us(unstarted_claims - _RELEASES_BEFORE_BACKOFF)
     if not delay_us:
         return {}
     return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us}

@@ -41,8 +41,6 @@ from tasks_app.rules.attempt_items import (
     ErrorReport,
     FinishItem,
     Result,
-    Snooze,
-    Wait,
     error_json,
 )
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
@@ -206,19 +204,11 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
 
 def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -> None:
     may_wait = ending.event is EventType.WAITING  # A task that was canceled or has expired may not.
-    if may_wait and item.snooze is not None:
-        _snooze(ledger, row, item.ref.attempt_id, item.snooze)
-    elif may_wait and item.wait is not None:
-        waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
+    if may_wait and (item.wait is not None or item.snooze is not None):
+        waits.suspend(ledger, row, item)
     else:
         _end_or_retry(ledger, row, ending, item)
         _count_retry_of_ended_task(ledger, row, item)
-
-
-def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> None:
-    until = ledger.tx.now_us + snooze.after_ms * US_PER_MS
-    ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
-    waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
 
 
 def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -> None:

@@ -5,7 +5,7 @@ Limits and credentials may have changed since the claim, so a start checks them 
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from tasks_app.databases.dialect import Query
@@ -20,7 +20,7 @@ from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.limits.quotas import lock_queues
 from tasks_app.domain.limits.start_limits import StartLimits
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
-from tasks_app.domain.workflows import steps
+from tasks_app.domain.workflows.steps import StartingSteps
 from tasks_app.errors import Unauthenticated
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.observability import tallies, telemetry
@@ -96,19 +96,9 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
     """A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED."""
-    tx = ledger.tx
-    with_steps = _tasks_with_steps(batch.tasks, items)
-    too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
-    results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in too_large) for item in items]
-
-    ids_with_fitting_steps = with_steps.keys() - too_large
-    if not ids_with_fitting_steps:
-        return results
-    steps_by_task = steps.for_workers(tx, ids_with_fitting_steps)
-    return [
-        replace(result, steps=steps_by_task.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
-        for item, result in zip(items, results, strict=True)
-    ]
+    steps = StartingSteps(ledger.tx, batch.tasks, items)
+    results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in steps.too_large) for item in items]
+    return steps.add_to(results)
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
@@ -123,15 +113,6 @@ def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
     if row is None:
         return item.ref.task_id in batch.tasks.busy
     return bool(row.steps) or batch.limits.has_rate(row)
-
-
-def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:
-    sessions: dict[str, str] = {}
-    for item in items:
-        row = tasks.rows.get(item.ref.task_id)
-        if row is not None and row.steps and item.starter.supports_steps:
-            sessions[row.task_id] = item.starter.session_id
-    return sessions
 
 
 def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:

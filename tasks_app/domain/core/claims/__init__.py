@@ -10,8 +10,5 @@ namespace's policy is STRICT (by priority) or AGED. A task is *urgent* if it has
 permits are left. An *unsafe start* is that of a task which is not safe to repeat. Its offer is *withheld* until the
 worker has a free slot.
 
-In a queue with fairness keys, a *backlog* is the row for a key's READY tasks of one `Group` (lane, handler and tier).
-Keys compete as *contenders*: the lowest *share* (slots in use, divided by weight) wins, and then the earliest *turn* in
-a round robin. A key's *allowance* is how many more tasks its limits permit. A key is *closed* while a pause, a hold or
-a limit keeps its tasks waiting, and *slow* if its latest task on the worker ran long.
+A fairness key is *slow* if its latest task on the worker ran long.
 """

@@ -71,7 +71,7 @@ def _forbids_immediate_claim(new: NewTask) -> bool:
 
 def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], refs: Refs) -> list[TaskRow]:
     tx, principal = ledger.tx, snapshot.principal
-    snapshot.debounce_groups.store(tx)
+    snapshot.merges.debounce_groups.store(tx)
     # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
     # precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
@@ -81,7 +81,7 @@ def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask],
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
     for task in added.values():
         ledger.add(task)
-    if snapshot.debounce_groups.replaced or any(map(_may_move_on_arrival, new_tasks)):
+    if snapshot.merges.debounce_groups.replaced or any(map(_may_move_on_arrival, new_tasks)):
         tx.script(inserts)  # The ledger can move only tasks that exist.
         _move_on_arrival(ledger, snapshot, new_tasks, added)
     else:
@@ -104,14 +104,10 @@ def _move_on_arrival(
     ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], inserted: Mapping[str, TaskRow]
 ) -> None:
     """One flush counts both a replaced debounced task and its successor, so the new one fits a full queue."""
-    snapshot.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
+    snapshot.merges.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
-        cancel = new.canceled_by
-        if cancel is not None:
-            row = inserted[new.task.task_id]
-            data = {"reason": cancel.reason} if cancel.reason else None
-            ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
-            ledger.write_audit(cancel.actor, "task.cancel", row, revision=row.revision - 1, reason=cancel.reason)
+        if new.canceled_by is not None:
+            new.canceled_by.apply(ledger, inserted[new.task.task_id])
     for row in inserted.values():
         if row.state is TaskState.READY and restored.must_not_start(row):
             restored.make_unknown(ledger, row)
@@ -262,7 +258,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str,
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
         "is_debounced": True if submission.request.debounce is not None else None,
-        "follows_id": snapshot.debounce_groups.follows.get(task.task_id),
+        "follows_id": snapshot.merges.debounce_groups.follows.get(task.task_id),
         "sequence_continues": task.sequence_continues,
         "tags": encode_tags(task.tags),
         "is_sensitive": True if task.is_sensitive else None,

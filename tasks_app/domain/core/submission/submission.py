@@ -27,7 +27,6 @@ from tasks_app.databases.transactions import (
     transaction_deadline,
 )
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
-from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.core.submission import admission, inserts, registry
 from tasks_app.domain.core.submission.immediate_claim import ClaimFailed, ImmediateClaim
 from tasks_app.domain.core.submission.values import (
@@ -40,10 +39,7 @@ from tasks_app.domain.core.submission.values import (
     Receipt,
     Submission,
 )
-from tasks_app.domain.merging import merged_calls
-from tasks_app.domain.merging.merged_calls import MergingCall
 from tasks_app.domain.sequences import sequence_places
-from tasks_app.domain.sequences.sequence_places import remaining_items
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import IdempotencyConflict, OrbitError, PermissionDenied, Unauthenticated, Unavailable
 from tasks_app.limits import PAYLOAD_BYTES_MAX
@@ -92,7 +88,7 @@ def _accept_in(
 ) -> list[Outcome]:
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
-    snapshot.unique_keys.store(tx, principal.namespace_id, principal.policy)
+    snapshot.merges.unique_keys.store(tx, principal.namespace_id, principal.policy)
     if new_tasks:
         if hooks is None:
             inserts.write_tasks(tx, snapshot, new_tasks, claim)
@@ -101,18 +97,10 @@ def _accept_in(
             inserts.write_tasks(tx, snapshot, new_tasks, None)  # The second hook may still change the tasks.
             hooks.after_insert(tx, new_tasks)
         crash_points.point("accept.before_commit")
-    merged_calls.record(tx, principal.namespace_id, _merging_calls(snapshot))
+    snapshot.merges.record_calls(tx, principal.namespace_id)
     if not _any_accepted(outcomes):
         tx.set_rollback()  # The `before_insert` hook of a refused replay or plan may have written rows.
     return outcomes
-
-
-def _merging_calls(snapshot: admission.Snapshot) -> list[MergingCall]:
-    joining = [
-        MergingCall(receipt.task_id, receipt.task_id, reference_of(key), submission.request.tags)
-        for key, (submission, receipt) in snapshot.unique_keys.joined.items()
-    ]
-    return snapshot.debounce_groups.merging_calls + joining
 
 
 def _accept_with_retries(
@@ -229,7 +217,7 @@ def accept_all(
     while len(results) < len(submissions):
         if any(result.ends_batch for result in results) or is_over():
             break
-        remaining = remaining_items(submissions, [result.error for result in results])
+        remaining = sequence_places.remaining_items(submissions, [result.error for result in results])
         group = remaining[:1] if one_by_one else remaining
         try:
             outcomes = _accept_group(principal, group)

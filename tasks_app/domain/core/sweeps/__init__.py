@@ -1,5 +1,5 @@
 """Applies the changes that time causes.
 
 A task's generated column `wake_at` says when its next change of state is due. A task is *busy* if another transaction
-has locked it. A *recheck* makes up for work that a transaction had to leave, and is due at a row's `recheck_at`.
+has locked it.
 """

@@ -75,13 +75,11 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 
         ledger = Ledger(tx)
         declarations = Declarations(tx, rows.values())
-        first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
-        waiting = overlaps.with_key_of_stopping_task(tx, first_starts)
+        postponed = overlaps.postponements(tx, rows.values())
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
-        for row in rows.values():
-            must_wait = row.task_id in waiting
-            if _apply_due_transition(ledger, row, declarations, due_since.get(row.task_id), must_wait=must_wait):
+        for task_id, row in rows.items():
+            if _apply_due_transition(ledger, row, declarations, due_since.get(task_id), postponed.get(task_id)):
                 changed += 1
         ledger.flush()
         crash_points.point("sweep.before_commit")
@@ -93,19 +91,19 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 
 
 def _apply_due_transition(
-    ledger: Ledger, row: TaskRow, declarations: Declarations, due_since: int | None, *, must_wait: bool
+    ledger: Ledger, row: TaskRow, declarations: Declarations, due_since: int | None, next_check_at: int | None
 ) -> bool:
     """Applies what is due to one locked task, or returns False if nothing is due any more.
 
-    `due_since` is when a postponed or throttled task was first due. `must_wait` means that a canceled task with the
-    same unique key is still running.
+    `due_since` is when a postponed or throttled task was first due. `next_check_at` is set while a canceled task with
+    the same unique key is still running.
     """
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
-        _wake_scheduled(ledger, row, due_since, must_wait=must_wait)
+        _wake_scheduled(ledger, row, due_since, next_check_at)
     elif row.yield_has_ended(now):
         ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
@@ -119,11 +117,11 @@ def _apply_due_transition(
     return True
 
 
-def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must_wait: bool) -> None:
+def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, next_check_at: int | None) -> None:
     if restored.must_not_start(row):
         restored.make_unknown(ledger, row)
-    elif must_wait:
-        ledger.note(row, changes={"available_at": overlaps.next_check_at(ledger.tx.now_us, row.deadline_at)})
+    elif next_check_at is not None:
+        ledger.note(row, changes={"available_at": next_check_at})
     elif due_since is not None:
         # The task's time in the queue counts from when it was first due, and so includes the time it was held back.
         ledger.move(row, TaskState.READY, changes={"available_at": due_since})

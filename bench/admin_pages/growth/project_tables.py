@@ -12,7 +12,7 @@ from django.utils import timezone
 from bench.admin_pages.growth import Case
 from orbit_sdk import SubmitTask
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS, BY_AGE, BY_PRIORITY
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState
 from orbit_sdk.contrib.celery.storage import deliveries
 from orbit_sdk.contrib.django.checks import outbox_checks
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry, OutboxState
@@ -74,7 +74,7 @@ def _add_history() -> None:
             key_digest="CONCAT(task_id, 'gone')",
         )
         _add(CompletionRecord(origin_time=int(seconds), used_at=timezone.now()), key="task_id")
-        failure = Delivery(queue="history", state=State.FAILURE, starts_at=seconds, check_at=seconds)
+        failure = Delivery(queue="history", state=DeliveryState.FAILURE, starts_at=seconds, check_at=seconds)
         _add(failure, reference="task_id", task_id="task_id", id_digest="task_id")
     with connection.cursor() as cursor:
         for model in (OutboxEntry, CompletionRecord, Delivery):

@@ -43,7 +43,7 @@ TICK_SECONDS = 0.2
 _TICKS_PER_LEASE_MIN = 15
 # A hand-back frees the task's resource key, so another task with the key could start while this one is half done.
 # A task with a resource key therefore first gets this share of the drain timeout to finish.
-KEY_HOLDING_SHARE = 0.5
+RESOURCE_KEY_SHARE = 0.5
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Runtime:
         self._events = EventQueue(log)
         self.log_event = self._events.emit
         self._pulse = Pulse(on_beat)
-        self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * KEY_HOLDING_SHARE)
+        self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * RESOURCE_KEY_SHARE)
 
         numbers = Numbers.DECIMAL if settings.decimals else Numbers.EXACT
         self.protocol = WorkerProtocol(profile, self, numbers=numbers)

@@ -106,6 +106,6 @@ def test_a_task_that_a_wait_would_harm_stays_with_its_worker(deploy, function, o
 
 
 def test_a_task_with_a_resource_key_is_handed_back_late_in_the_drain(deploy, monkeypatch):
-    monkeypatch.setattr("orbit_sdk.worker.runtime.KEY_HOLDING_SHARE", 0)
+    monkeypatch.setattr("orbit_sdk.worker.runtime.RESOURCE_KEY_SHARE", 0)
 
     assert deploy(in_sequence, resource_key="late-hand-back") == ["old a", "new b", "new c"]

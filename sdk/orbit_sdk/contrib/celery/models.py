@@ -25,7 +25,7 @@ class InOutboxDatabase(models.Manager[M]):
         return super().get_queryset().using(router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
 
 
-class State(models.TextChoices):
+class DeliveryState(models.TextChoices):
     """What Celery has been told about a message. `stages.py` divides WAITING and RUNNING further."""
 
     WAITING = "WAITING"  # The task waits for its first run or for a retry.
@@ -37,7 +37,7 @@ class State(models.TextChoices):
     MOVED = "MOVED"  # Its retry went to another queue or broker.
 
 
-UNFINISHED = (State.WAITING, State.RUNNING)
+UNFINISHED = (DeliveryState.WAITING, DeliveryState.RUNNING)
 
 
 class Delivery(models.Model):
@@ -49,7 +49,7 @@ class Delivery(models.Model):
     reference: Text = models.CharField(max_length=32, primary_key=True, help_text="of the outbox entry")
     id_digest: Text = models.CharField(max_length=32, help_text="a digest of Celery's task ID")
     queue: Text = models.CharField(max_length=128)
-    state: Text = models.CharField(max_length=7, choices=State.choices, default=State.WAITING)
+    state: Text = models.CharField(max_length=7, choices=DeliveryState.choices, default=DeliveryState.WAITING)
     message: OptionalText = models.TextField(null=True, help_text="as JSON, if the task's payload may not hold it")
     retry: OptionalText = models.TextField(null=True, help_text="the message of the latest retry, as JSON")
     outcome: OptionalText = models.TextField(null=True, help_text="what an attempt reports to Orbit, as JSON")
@@ -87,7 +87,9 @@ class Delivery(models.Model):
             models.Index(fields=["is_urgent", "check_at"], name="orbit_delivery_due"),
         ]
         constraints = [
-            models.CheckConstraint(name="orbit_delivery_state_is_known", condition=models.Q(state__in=State.values)),
+            models.CheckConstraint(
+                name="orbit_delivery_state_is_known", condition=models.Q(state__in=DeliveryState.values)
+            ),
         ]
 
 

@@ -31,15 +31,15 @@ def execute(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
     """Run a handler in this thread, with its own context variables. Never raises, not even for SystemExit."""
-    ending = _Ending(context, with_traceback, on_outcome)
+    ending = _Finisher(context, with_traceback, on_outcome)
     return contextvars.copy_context().run(_execute, handler, context, ending)
 
 
-def _execute(handler: Handler, context: Context, ending: _Ending) -> Report:
+def _execute(handler: Handler, context: Context, ending: _Finisher) -> Report:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
-    _ending.set(ending)
+    _finisher.set(ending)
     if context._steps is not None:
         context._steps.enter_handler()
     context.task.sensitive |= handler.sensitive
@@ -62,7 +62,7 @@ async def execute_coroutine(
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
-    ending = _Ending(context, with_traceback, on_outcome)
+    ending = _Finisher(context, with_traceback, on_outcome)
     context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:
@@ -82,19 +82,19 @@ async def execute_coroutine(
 
 def will_return(result: object, *, has_receivers: bool) -> None:
     """Announce the handler's result early, as a Django task does before it sends `task_finished`."""
-    ending = _ending.get()
+    ending = _finisher.get()
     if ending is not None:
         ending.announce(partial(outcomes.report_of_result, result), has_receivers)
 
 
 def will_raise(error: BaseException, *, has_receivers: bool) -> None:
-    ending = _ending.get()
+    ending = _finisher.get()
     if ending is not None:
         ending.announce_error(_exception_to_report(error), has_receivers)
 
 
 @dataclass
-class _Ending:
+class _Finisher:
     """Ends an attempt (unrelated to the server's endings).
 
     It announces the outcome, logs it, and only then frees the variables that logging may read.
@@ -141,7 +141,7 @@ class _Ending:
         return self.conclude(report, raised, error)
 
 
-_ending: contextvars.ContextVar[_Ending | None] = contextvars.ContextVar("orbit_ending", default=None)
+_finisher: contextvars.ContextVar[_Finisher | None] = contextvars.ContextVar("orbit_ending", default=None)
 
 
 def _log_error(error: BaseException, context: Context) -> None:

@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.transaction import TransactionManagementError
 
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.atomic.callbacks import sends_through_outbox
 from orbit_sdk.encoding.names import reference_of
@@ -88,7 +88,7 @@ def _is_uncommitted(result: ResultBase) -> bool:
     ids = set(_ids_behind(result))
     # A `TestCase` never commits, and `note_sent` records nothing in it, so the delivery's state decides there.
     if has_test_case_block(open_blocks(connection)):
-        waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
+        waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=DeliveryState.WAITING)
         return not result.app.conf.task_always_eager and waiting.exists()
     return any(
         isinstance(callback, _Uncommitted) and callback.celery_id in ids for callback in commit_hooks(connection)

@@ -1,7 +1,7 @@
 """Reads deliveries, and moves them between their stages.
 
 Several attempts and the synchronizer may compete for one delivery. So each change either locks the row, or returns
-False if the row has changed since it was read. Here, a `Step` is a transition between stages, and an `Ending` the
+False if the row has changed since it was read. Here, a `Step` is a transition between stages, and an `Conclusion` the
 outcome of one run.
 """
 
@@ -16,10 +16,10 @@ from typing import Any
 from django.db.models import QuerySet
 
 from orbit_sdk.contrib.celery.messages import Message, as_text, has_message, reference_in
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.project import this_worker
 from orbit_sdk.contrib.celery.storage import stages, statements
-from orbit_sdk.contrib.celery.storage.stages import Stage, Step, stage_of
+from orbit_sdk.contrib.celery.storage.stages import Stage, Transition, stage_of
 from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.atomic.databases import has_table
@@ -32,13 +32,13 @@ _SENT_BY = "attempt"  # the key, in a stored retry, of the attempt that sent it
 
 
 @dataclass(frozen=True)
-class Ending:
+class Conclusion:
     """How a run ended. `outcome` is a result, the arguments of a `Fail`, or the reason for a cancel.
 
     In the state WAITING, the task runs again at `due_at`, with the message `retry` if there is one.
     """
 
-    state: State
+    state: DeliveryState
     outcome: Any = None
     retry: Message | None = None
     due_at: float | None = None
@@ -49,23 +49,23 @@ def start_first(ctx: Context, reference: str) -> Delivery | None:
     running = _running(ctx)
     # The row is not read first, so it may be in any of the stages that are stored as WAITING.
     for source in stages.WAITING:
-        stages.check(Step.START, source, stages.stage_in(running))
-    as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
-    return statements.claim(running, where=as_sent)
+        stages.check(Transition.START, source, stages.stage_in(running))
+    as_sent = {"reference": reference, "state": DeliveryState.WAITING, "task_id": "", "has_ended": False}
+    return statements.start(running, where=as_sent)
 
 
 def start(ctx: Context, delivery: Delivery) -> None:
     """Give a locked delivery to this attempt, unless it has ended. Raises Fail if a later attempt has begun."""
     if int(ctx.fencing_token) < delivery.fencing_token:
         raise _superseded()
-    if stages.allows(Step.START, delivery):
+    if stages.allows(Transition.START, delivery):
         delivery.is_repeated = stage_of(delivery) in (*stages.STARTED, Stage.REQUEUED)
-        _take_step(Step.START, delivery, _running(ctx))
+        _make_transition(Transition.START, delivery, _running(ctx))
 
 
 def _running(ctx: Context) -> dict[str, object]:
     return {
-        "state": State.RUNNING,
+        "state": DeliveryState.RUNNING,
         "task_id": ctx.task.task_id,
         "attempt": ctx.attempt,
         "fencing_token": int(ctx.fencing_token),
@@ -75,80 +75,82 @@ def _running(ctx: Context) -> dict[str, object]:
     }
 
 
-def end(delivery: Delivery, ending: Ending) -> bool:
+def end(delivery: Delivery, ending: Conclusion) -> bool:
     """Store the ending in the row. The object keeps its old state, so that a failed transaction can be repeated."""
     fields: dict[str, object] = {"state": ending.state, "outcome": as_text(ending.outcome)}
-    if ending.state is State.WAITING:
+    if ending.state is DeliveryState.WAITING:
         fields["starts_at"] = ending.due_at or time.time()
     else:
         # Both flags outlast a replay, so that a chord counts the task once and its chain is sent once.
-        fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
+        fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is DeliveryState.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
     # OVERRULE replaces a result that is already stored, because Orbit's final state differs from it.
-    step = Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE
+    step = Transition.END if stages.allows(Transition.END, delivery) else Transition.OVERRULE
     return _update_row(step, delivery, fields)
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
     """Queue the delivery for the replay `task_id`, with its original message. The synchronizer checks it first."""
-    fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
-    return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
+    fresh = {"state": DeliveryState.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
+    return _make_transition(
+        Transition.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0}
+    )
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
     """Store the ID of its task, which the synchronizer has learned before any attempt."""
-    return _take_step(Step.LINK, delivery, {"task_id": task_id})
+    return _make_transition(Transition.LINK, delivery, {"task_id": task_id})
 
 
 def purge(locked: list[Delivery]) -> list[Delivery]:
     """Return the deliveries that were still queued."""
-    return _update_allowed(Step.PURGE, locked, stages.purged_mark(time.time()))
+    return _update_allowed(Transition.PURGE, locked, stages.purged_mark(time.time()))
 
 
 def leave_queue(locked: list[Delivery]) -> None:
     """Mark the deliveries that are still queued as canceled, so that their queues' lengths leave them out."""
-    _update_allowed(Step.CANCEL, locked, stages.CANCELED_MARK)
+    _update_allowed(Transition.CANCEL, locked, stages.CANCELED_MARK)
 
 
 def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
-    revoked = {"state": State.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
+    revoked = {"state": DeliveryState.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
     for delivery in locked:
-        _check(Step.LINK, delivery, {"task_id": task_ids[delivery.reference]})
-        _check(Step.END, delivery, revoked)
+        _check(Transition.LINK, delivery, {"task_id": task_ids[delivery.reference]})
+        _check(Transition.END, delivery, revoked)
     statements.update_many(locked, **revoked, task_id=task_ids)
 
 
 def abandon(delivery: Delivery) -> bool:
     """Record that its attempt was lost. Only one synchronizer gets True."""
-    return _take_step(Step.ABANDON, delivery, stages.ABANDONED_MARK)
+    return _make_transition(Transition.ABANDON, delivery, stages.ABANDONED_MARK)
 
 
-def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
+def _make_transition(step: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     is_updated = _update_row(step, delivery, fields)
     if is_updated:
         vars(delivery).update(fields)
     return is_updated
 
 
-def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
+def _update_row(step: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     _check(step, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
     # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every
     # synchronizer, and each would report the loss.
-    if step is Step.ABANDON:
+    if step is Transition.ABANDON:
         as_read["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=as_read)
 
 
-def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
+def _update_allowed(step: Transition, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
     allowed = [delivery for delivery in locked if stages.allows(step, delivery)]
     for delivery in allowed:
         _check(step, delivery, fields)
     return statements.update_many(allowed, **fields)
 
 
-def _check(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> None:
+def _check(step: Transition, delivery: Delivery, fields: Mapping[str, object]) -> None:
     stages.check(step, stage_of(delivery), stages.stage_in({**vars(delivery), **fields}))
 
 
@@ -195,14 +197,14 @@ def _superseded() -> Fail:
     return Fail("ATTEMPT_FENCED", "a later attempt or a decision has replaced this attempt", retryable=True)
 
 
-def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
+def has_ended_as(delivery: Delivery, ending: Conclusion) -> bool:
     """Whether this attempt's ending is stored. A commit can raise an error and still take effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
 
 
-def ending_of(delivery: Delivery) -> Ending:
-    return Ending(State(delivery.state), json.loads(delivery.outcome or "null"))
+def conclusion_of(delivery: Delivery) -> Conclusion:
+    return Conclusion(DeliveryState(delivery.state), json.loads(delivery.outcome or "null"))
 
 
 def attempt_that_retried(delivery: Delivery) -> int | None:

@@ -20,7 +20,7 @@ from django.db.models import Q, QuerySet
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from orbit_sdk.contrib.celery.messages import Message
-from orbit_sdk.contrib.celery.models import Delivery, State, Worker
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
 from orbit_sdk.contrib.celery.storage import deliveries
 from orbit_sdk.contrib.celery.tenants import visible
@@ -107,7 +107,7 @@ def _submissions_of(part: Iterable[Delivery]) -> dict[str, dict[str, Any]]:
 
 
 def _running(node: Node) -> QuerySet[Delivery]:
-    running = Q(state=State.RUNNING, worker__in=node.workers) | Q(reference__in=list(node.in_hooks))
+    running = Q(state=DeliveryState.RUNNING, worker__in=node.workers) | Q(reference__in=list(node.in_hooks))
     return visible(Delivery.objects.filter(running)).order_by("starts_at")
 
 
@@ -153,7 +153,7 @@ def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]
 
 
 def _listed_as(delivery: Delivery, node: Node) -> str:
-    if delivery.state == State.RUNNING or delivery.reference in node.in_hooks:
+    if delivery.state == DeliveryState.RUNNING or delivery.reference in node.in_hooks:
         return "active"
     return "scheduled" if delivery.starts_at > time.time() else "reserved"
 

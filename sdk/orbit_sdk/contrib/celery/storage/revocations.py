@@ -22,7 +22,7 @@ from kombu.utils import json as kombu_json
 from orbit_sdk.contract.outbox import tree_cancels
 from orbit_sdk.contract.outbox.commands import CANCELS_MAX
 from orbit_sdk.contrib.celery import tenants
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState, Revocation
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.celery.storage import deliveries, inspection, stages, statements
 from orbit_sdk.contrib.celery.storage.statements import read_committed
@@ -62,7 +62,9 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
     _cancel(unfinished, "revoked")
     # Canceling a joined call may leave the shared task running, so no ending would alert the synchronizer. Such a call
     # has a stored message.
-    may_have_joined = with_these_ids.filter(state=State.WAITING, message__isnull=False).values_list("pk", flat=True)
+    may_have_joined = with_these_ids.filter(state=DeliveryState.WAITING, message__isnull=False).values_list(
+        "pk", flat=True
+    )
     statements.change_many(list(may_have_joined), partial(statements.update_many, is_urgent=True, check_at=0.0))
     # Each remaining ID has either ended already, or has not been sent yet.
     other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
@@ -116,7 +118,7 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
         _record(digests, signal=0)
     if not signal:
         return []
-    running_deliveries = tenants.visible(Delivery.objects.filter(state=State.RUNNING))
+    running_deliveries = tenants.visible(Delivery.objects.filter(state=DeliveryState.RUNNING))
     running = [call.message for call in inspection.calls(running_deliveries)]
     celery_ids = [message.id for message in running if digests & _digests_of(message.headers.get("stamps") or {})]
     revoke(app, celery_ids, signal)
@@ -161,7 +163,7 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
     entry_by_reference = controls.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in entry_by_reference.items()}
     with_these_tasks = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
-    started_task_ids = set(with_these_tasks.exclude(state=State.WAITING).values_list("task_id", flat=True))
+    started_task_ids = set(with_these_tasks.exclude(state=DeliveryState.WAITING).values_list("task_id", flat=True))
     return {reference for reference, task_id in task_ids.items() if task_id in started_task_ids}
 
 

@@ -1,4 +1,4 @@
-"""The state machine of a delivery: its stages, the events (`Step`) that change them, and how its row stores them."""
+"""The state machine of a delivery: its stages, the events (`Transition`) that change them, and how its row stores them."""
 
 import enum
 import json
@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db.models import Q
 
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 
 
 class Stage(enum.Enum):
@@ -27,7 +27,7 @@ class Stage(enum.Enum):
     MOVED = enum.auto()
 
 
-class Step(enum.Enum):
+class Transition(enum.Enum):
     START = enum.auto()  # An attempt begins, perhaps after one that was lost.
     END = enum.auto()
     OVERRULE = enum.auto()  # Orbit's final state differs from the result that was reported.
@@ -46,23 +46,23 @@ STARTED = (Stage.RUNNING, Stage.ABANDONED)
 RESULTS = (Stage.SUCCESS, Stage.FAILURE, Stage.REVOKED)
 
 # For each step, the stages in which it may happen, and those to which it may lead from there.
-TRANSITIONS: dict[Step, dict[Stage, tuple[Stage, ...]]] = {
-    Step.START: dict.fromkeys(WAITING + STARTED, (Stage.RUNNING,)),
-    Step.END: dict.fromkeys(WAITING + STARTED, (*RESULTS, Stage.IGNORED, Stage.MOVED, *IN_QUEUE)),
-    Step.OVERRULE: dict.fromkeys(RESULTS, (*RESULTS, Stage.IGNORED)),
-    Step.REOPEN: dict.fromkeys(Stage, (Stage.QUEUED,)),
-    Step.LINK: {stage: (stage,) for stage in WAITING},
-    Step.PURGE: dict.fromkeys(IN_QUEUE, (Stage.PURGED,)),
-    Step.CANCEL: dict.fromkeys(IN_QUEUE, (Stage.CANCELED,)),
-    Step.ABANDON: dict.fromkeys(STARTED, (Stage.ABANDONED,)),
+TRANSITIONS: dict[Transition, dict[Stage, tuple[Stage, ...]]] = {
+    Transition.START: dict.fromkeys(WAITING + STARTED, (Stage.RUNNING,)),
+    Transition.END: dict.fromkeys(WAITING + STARTED, (*RESULTS, Stage.IGNORED, Stage.MOVED, *IN_QUEUE)),
+    Transition.OVERRULE: dict.fromkeys(RESULTS, (*RESULTS, Stage.IGNORED)),
+    Transition.REOPEN: dict.fromkeys(Stage, (Stage.QUEUED,)),
+    Transition.LINK: {stage: (stage,) for stage in WAITING},
+    Transition.PURGE: dict.fromkeys(IN_QUEUE, (Stage.PURGED,)),
+    Transition.CANCEL: dict.fromkeys(IN_QUEUE, (Stage.CANCELED,)),
+    Transition.ABANDON: dict.fromkeys(STARTED, (Stage.ABANDONED,)),
 }
 
 
-def allows(step: Step, delivery: Delivery) -> bool:
+def allows(step: Transition, delivery: Delivery) -> bool:
     return stage_of(delivery) in TRANSITIONS[step]
 
 
-def check(step: Step, source: Stage, target: Stage) -> None:
+def check(step: Transition, source: Stage, target: Stage) -> None:
     if target not in TRANSITIONS[step].get(source, ()):
         raise RuntimeError(f"{step.name} cannot take a delivery from {source.name} to {target.name}")
 
@@ -87,7 +87,7 @@ REQUEUED_OUTCOME = "requeued"
 # discard the task, and Orbit starts no attempt of a task that it has canceled.
 CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}
 ABANDONED_MARK = {"worker": ""}
-IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)
+IS_IN_QUEUE = Q(state=DeliveryState.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)
 
 
 def stage_of(delivery: Delivery) -> Stage:
@@ -95,9 +95,9 @@ def stage_of(delivery: Delivery) -> Stage:
 
 
 def stage_in(columns: Mapping[str, Any]) -> Stage:
-    if columns["state"] == State.RUNNING:
+    if columns["state"] == DeliveryState.RUNNING:
         return Stage.ABANDONED if columns["worker"] == ABANDONED_MARK["worker"] else Stage.RUNNING
-    if columns["state"] != State.WAITING:
+    if columns["state"] != DeliveryState.WAITING:
         return Stage[columns["state"]]
     outcome = columns["outcome"] or ""
     if outcome.startswith(_LEFT_QUEUE):

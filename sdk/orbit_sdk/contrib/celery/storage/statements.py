@@ -64,7 +64,7 @@ def delete(model: type[models.Model], keys: Collection[str]) -> None:
         cursor.execute(f"DELETE FROM {table} WHERE {model._meta.pk.name} IN ({placeholders})", list(keys))
 
 
-def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
+def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
     """Start a delivery: set `fields` in the row that matches `where`, and return it or None.
 
     The same read sets `may_be_revoked`, which saves the attempt a query.

@@ -15,10 +15,10 @@ from celery.worker.request import Request
 from django.db import connections, transaction
 
 from orbit_sdk.contrib.celery import internals
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.outgoing import sending
 from orbit_sdk.contrib.celery.storage import deliveries, revocations
-from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
 from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import own_statements, project_statements
@@ -32,7 +32,7 @@ class Commit:
 
     request: Request
     delivery: Delivery
-    ending: Ending
+    ending: Conclusion
     store_result: Callable[[], object]
     messages: Sequence[sending.Outgoing] = ()
     # Each function creates the result backend's counter for a new chord.
@@ -63,9 +63,9 @@ class Commit:
 
     def _tell_celery(self) -> None:
         # If this ending replaces a success, the old result is deleted, because most backends refuse to overwrite one.
-        if self.delivery.state == State.SUCCESS:
+        if self.delivery.state == DeliveryState.SUCCESS:
             forget_result(self.request.task, self.request.id)
-        if self.ending.state in (State.FAILURE, State.REVOKED):
+        if self.ending.state in (DeliveryState.FAILURE, DeliveryState.REVOKED):
             self._forget_revoked_members()
         for create_counter in self.chord_counters:
             create_counter()
@@ -87,7 +87,7 @@ class Commit:
     def _is_one_statement(self) -> bool:
         """Whether the update of the delivery is the only write, so that it needs no transaction."""
         request = self.request
-        if self.ending.state is not State.SUCCESS or self.messages or self.chord_counters:
+        if self.ending.state is not DeliveryState.SUCCESS or self.messages or self.chord_counters:
             return False
         is_ignored = request.task.ignore_result and internals.ignores_result(request)
         has_no_result = is_ignored or isinstance(request.task.backend, DisabledBackend)

@@ -20,11 +20,11 @@ from kombu.exceptions import EncodeError
 
 from orbit_sdk.contrib.celery import internals, tenants
 from orbit_sdk.contrib.celery.messages import reference_in
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.outgoing import sending
 from orbit_sdk.contrib.celery.storage import deliveries, revocations
-from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
 from orbit_sdk.contrib.celery.worker import late_endings, rate_limits, requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
 from orbit_sdk.contrib.celery.worker.commits import Commit
@@ -54,13 +54,13 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     """If an earlier attempt has stored its ending, only report that."""
     with _waiting_out_errors(ctx):
         try:
-            delivery = _claim(task, ctx, payload)
+            delivery = _start_delivery(task, ctx, payload)
         except Fail as failure:  # Without a delivery, the synchronizer would never log this failure.
             if not failure.retryable:
                 requests.log_failure_without_result(task.name, ctx.task.task_id, failure.message)
             raise
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
-        return _report(ctx, deliveries.ending_of(delivery))
+        return _report(ctx, deliveries.conclusion_of(delivery))
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, payload))
     with concealing(request), tenants.activated(request, ctx):
         return _run_request(ctx, options, request, delivery)
@@ -83,7 +83,7 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
     return _report(ctx, ending, run.retry_of)
 
 
-def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
+def _start_delivery(task: Task, ctx: Context, payload: Any) -> Delivery:
     """Give the payload's delivery to this attempt, unless it has ended. A replay reopens it first."""
     reference = reference_in(payload)
     if reference is None:
@@ -116,7 +116,7 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
         raise postponed(ctx, f"the task cannot start: {error!r}") from error
 
 
-def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
+def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Conclusion | None:
     # Celery's `expires` only prevents a start. It is checked here, because a deadline in Orbit stops running tasks too.
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
@@ -130,13 +130,15 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
         return  # `orbit_in_memory()` skips waits.
     due_at = _unreported_wait(ctx, request, delivery)
     if due_at is not None:
-        deliveries.end(delivery, Ending(State.WAITING, due_at=due_at))
+        deliveries.end(delivery, Conclusion(DeliveryState.WAITING, due_at=due_at))
         # Orbit records this error with the attempt. A retry of `chord_unlock` is only a poll, so it gets none.
         cause = Fail("Retry", "an earlier attempt asked for a retry, and then lost its worker")
         raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
     ask_again_at = rate_limits.take_start(request.task)
     if ask_again_at is not None:
-        deliveries.end(delivery, Ending(State.WAITING))  # It is still due, so its queue's length includes it.
+        deliveries.end(
+            delivery, Conclusion(DeliveryState.WAITING)
+        )  # It is still due, so its queue's length includes it.
         raise Suspended(_until(ask_again_at), is_postponed=True)
 
 
@@ -179,20 +181,20 @@ def _announce(request: Request) -> None:
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
 
-def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> object:
-    if ending.state in (State.SUCCESS, State.IGNORED):
+def _report(ctx: Context, ending: Conclusion, retry_of: Fail | None = None) -> object:
+    if ending.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
         return ending.outcome
-    if ending.state in (State.REVOKED, State.MOVED):
+    if ending.state in (DeliveryState.REVOKED, DeliveryState.MOVED):
         _cancel(ctx, ending, retry_of)
     if ending.due_at is None:
-        is_retried_by_policy = ending.state is State.WAITING
+        is_retried_by_policy = ending.state is DeliveryState.WAITING
         raise Fail(**ending.outcome, retryable=is_retried_by_policy)
     if ending.retry is not None:
         ctx.log.info("%s", ending.outcome)
     raise Suspended(_until(ending.due_at), retry_of=retry_of)
 
 
-def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
+def _cancel(ctx: Context, ending: Conclusion, retry_of: Fail | None) -> NoReturn:
     """Request a cancel, and suspend the task, which Orbit then cancels. A worker cannot report CANCELED unasked."""
     try:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome, children=False)
@@ -245,7 +247,7 @@ class Run(Trace):
         self._ctx = ctx
         self._options = options
 
-    def to_end(self) -> Ending:
+    def to_end(self) -> Conclusion:
         """Run the task, and return its ending.
 
         Raises Unknown if a retry or a replacement could not be stored, because its message exists only in this process.
@@ -260,7 +262,7 @@ class Run(Trace):
         finally:
             close_caches()
         late_endings.alert_synchronizer(self._ctx)
-        has_retry_or_replacement = bool(self._own) or ending.state is State.MOVED
+        has_retry_or_replacement = bool(self._own) or ending.state is DeliveryState.MOVED
         if has_retry_or_replacement and not self.is_committed:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending

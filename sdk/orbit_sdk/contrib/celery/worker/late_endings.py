@@ -18,7 +18,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from orbit_sdk.contrib.celery.messages import reference_in
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.storage import deliveries, revocations, stages
 from orbit_sdk.contrib.celery.storage.statements import read_committed
@@ -107,7 +107,9 @@ def record_kill(task: Task, ctx: Context, report: Report) -> None:
 
 def _store_kill(task: Task, ctx: Context, report: Report) -> None:
     attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
-    delivery = Delivery.objects.filter(pk=reference_in(ctx.task.payload), state=State.RUNNING, **attempt).first()
+    delivery = Delivery.objects.filter(
+        pk=reference_in(ctx.task.payload), state=DeliveryState.RUNNING, **attempt
+    ).first()
     if delivery is None:  # An operator has decided meanwhile.
         return
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, ctx.task.payload))
@@ -154,10 +156,10 @@ def loss_report(
 def _requeue(ctx: Context) -> None:
     """Make the task count in its queue's length again, so that an autoscaler sees that a worker is needed."""
     attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
-    running = Delivery(reference=reference_in(ctx.task.payload), state=State.RUNNING, **attempt)
+    running = Delivery(reference=reference_in(ctx.task.payload), state=DeliveryState.RUNNING, **attempt)
     try:
         with own_statements():
-            deliveries.end(running, deliveries.Ending(State.WAITING, stages.REQUEUED_OUTCOME))
+            deliveries.end(running, deliveries.Conclusion(DeliveryState.WAITING, stages.REQUEUED_OUTCOME))
     except DatabaseError as error:
         ctx.log.warning("cannot record that the task waits again: %s", error)
     finally:
@@ -174,4 +176,4 @@ def _was_running(ctx: Context) -> bool:
             columns = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
     finally:
         release_connections()
-    return columns == (State.RUNNING, ctx.task.task_id, int(ctx.fencing_token))
+    return columns == (DeliveryState.RUNNING, ctx.task.task_id, int(ctx.fencing_token))

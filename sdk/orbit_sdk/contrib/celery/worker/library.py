@@ -16,7 +16,7 @@ from django.db.models import Max
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import VERSION
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK, options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
 from orbit_sdk.contrib.celery.worker import late_endings
@@ -144,7 +144,9 @@ def wait_for_chord_poll(client: OrbitClient) -> None:
 
 def _due_soon(client: OrbitClient) -> Iterator[Task]:
     now = time.time()
-    soon = Delivery.objects.filter(state=State.WAITING, starts_at__range=(now - DUE_SECONDS_MAX, now + DUE_SECONDS_MAX))
+    soon = Delivery.objects.filter(
+        state=DeliveryState.WAITING, starts_at__range=(now - DUE_SECONDS_MAX, now + DUE_SECONDS_MAX)
+    )
     for task_id, reference in soon.values_list("task_id", "reference"):
         with suppress(NotFound):  # The task is still in the outbox.
             task = client.get_task(task_id or reference)

@@ -14,10 +14,10 @@ from celery.worker.request import Request
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import Message
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.project import this_worker
 from orbit_sdk.contrib.celery.storage import deliveries
-from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
 from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.celery.worker import presence
 from orbit_sdk.contrib.celery.worker.commits import Commit, call_hook, forget_result
@@ -86,10 +86,12 @@ def _forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
                 forget_result(task, celery_id)
 
 
-def failure_of(error: BaseException) -> Ending:
+def failure_of(error: BaseException) -> Conclusion:
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"traceback": truncated_traceback(error)}
-    return Ending(State.FAILURE, {"code": report.code, "message": clean_message(report.message), "details": details})
+    return Conclusion(
+        DeliveryState.FAILURE, {"code": report.code, "message": clean_message(report.message), "details": details}
+    )
 
 
 @concealed
@@ -127,11 +129,11 @@ def announce_failure(request: Request, error: Exception) -> None:
 
 
 @concealed
-def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Ending:
+def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Conclusion:
     """Store the task as REVOKED and send `task_revoked`, unless the row has changed. Return the ending either way."""
     backend = request.task.backend
     context = internals.context_of(request)
-    ending = Ending(State.REVOKED, reason)
+    ending = Conclusion(DeliveryState.REVOKED, reason)
 
     def store() -> None:
         common = {"request": context, "store_result": request.store_errors}

@@ -23,7 +23,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import tenants
 from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy, as_text, reference_in
-from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
+from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState
 from orbit_sdk.contrib.celery.storage import deliveries, revocations
 from orbit_sdk.contrib.celery.storage.stages import Stage, stage_of
 from orbit_sdk.contrib.celery.worker import requests, results, time_limits
@@ -45,12 +45,15 @@ _log = logging.getLogger("orbit_sdk.celery")
 ORPHAN_SECONDS = 30 * 86_400  # how long a delivery outlives its task, which `orbit_recover` may submit again
 # For each final state of Orbit's task, the states of a delivery that need no correction.
 _AGREEING = {
-    TaskState.SUCCEEDED: (State.SUCCESS,),
-    TaskState.FAILED: (State.FAILURE, State.REVOKED),
-    TaskState.CANCELED: (State.REVOKED,),
-    TaskState.EXPIRED: (State.REVOKED,),
+    TaskState.SUCCEEDED: (DeliveryState.SUCCESS,),
+    TaskState.FAILED: (DeliveryState.FAILURE, DeliveryState.REVOKED),
+    TaskState.CANCELED: (DeliveryState.REVOKED,),
+    TaskState.EXPIRED: (DeliveryState.REVOKED,),
 }
-_LEFT_TO_OTHERS = (State.IGNORED, State.MOVED)  # The result belongs to the task's own code, or to another message.
+_LEFT_TO_OTHERS = (
+    DeliveryState.IGNORED,
+    DeliveryState.MOVED,
+)  # The result belongs to the task's own code, or to another message.
 _RECORDED = "The attempt recorded its outcome in the project's database."
 
 
@@ -118,7 +121,11 @@ class Settlement:
         """Return whether the call had joined this unique task and was revoked, while the task goes on for others."""
         delivery = self._delivery
         has_joined = reference_in(task.payload) not in (None, delivery.reference)
-        if not has_joined or task.state is TaskState.CANCELED or delivery.state not in (State.WAITING, State.REVOKED):
+        if (
+            not has_joined
+            or task.state is TaskState.CANCELED
+            or delivery.state not in (DeliveryState.WAITING, DeliveryState.REVOKED)
+        ):
             return False
         return revocations.revoked_at(delivery, {}) is not None
 
@@ -160,8 +167,8 @@ class Settlement:
 
         If it has stored none, mark the delivery as abandoned and log the loss once.
         """
-        delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
-        if ending.state is State.RUNNING:
+        delivery, ending = self._delivery, deliveries.conclusion_of(self._delivery)
+        if ending.state is DeliveryState.RUNNING:
             is_newly_lost = stage_of(delivery) is Stage.RUNNING
             if deliveries.abandon(delivery) and is_newly_lost:
                 _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
@@ -170,16 +177,16 @@ class Settlement:
             return
         decide = partial(self._client.reconcile_task, task.task_id, task.revision, reason=_RECORDED)
         try:
-            if ending.state in (State.SUCCESS, State.IGNORED):
+            if ending.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
                 decide(Decision.SUCCEEDED, result=ending.outcome)
-            elif ending.state is State.FAILURE:
+            elif ending.state is DeliveryState.FAILURE:
                 decide(Decision.FAILED, error=ending.outcome)
             # What remains is a wait, a revoke or a retry in another queue. Orbit has no decision for those, so the task
             # gets another attempt, which continues from the delivery. That is safe only if the stored ending is the
             # latest attempt's: a later attempt might have run the function without leaving a trace.
             elif delivery.attempt == task.attempts and not _is_restored(task):
                 # After a request to cancel, RETRY ends the task, and no attempt revokes the delivery.
-                if ending.state is State.WAITING and task.cancel_requested:
+                if ending.state is DeliveryState.WAITING and task.cancel_requested:
                     requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
                 decide(Decision.RETRY)
         except (Conflict, PermissionDenied) as error:
@@ -209,7 +216,7 @@ class Settlement:
         return NextCheck.SOON  # A late attempt may have changed the delivery first.
 
     def _terminating_signal(self, request: Request) -> int:
-        if self._delivery.state != State.RUNNING:
+        if self._delivery.state != DeliveryState.RUNNING:
             return 0
         revocation = revocations.find(request.id, self._delivery.tenant)
         return 0 if revocation is None else revocation.signal
@@ -257,7 +264,7 @@ class _KnownSuccess(Trace):
         """
         ending = commit.ending
         try:
-            if ending.state is State.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
+            if ending.state is DeliveryState.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
                 raise TaskError(ending.outcome["details"]["traceback"])
             return commit.write()
         except Exception as error:  # The tracer would take this for a failure of the task.

@@ -30,7 +30,7 @@ from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contract.limits import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.storage import deliveries, revocations, statements
 from orbit_sdk.contrib.celery.worker import presence
 from orbit_sdk.contrib.celery.worker.commits import call_hook
@@ -57,9 +57,9 @@ URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
-YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
+SLOWED_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
 PRUNE_SECONDS = 3600.0
-CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
+TAKEN_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
 _MAY_NOT_HAVE_RUN = (TaskState.CANCELED, TaskState.EXPIRED)
 _DUE_NOW = 0.0
@@ -117,7 +117,7 @@ class Synchronizer:
         if ending_count < ENDINGS_MAX:
             self._settle_batch()
         if must_slow_down:
-            return YIELD_SECONDS
+            return SLOWED_SECONDS
         if is_behind:
             return 0.0
         return BUSY_SECONDS if ending_count else IDLE_SECONDS
@@ -151,7 +151,7 @@ class Synchronizer:
         for reference, task_id, state in linked:
             linked_task_ids.add(task_id)
             has_succeeded = latest[task_id].state is TaskState.SUCCEEDED
-            if has_succeeded and state in (State.SUCCESS, State.IGNORED):
+            if has_succeeded and state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
                 agreeing_references.add(reference)
             else:
                 references_to_check.add(reference)
@@ -181,7 +181,7 @@ class Synchronizer:
                 # cancel does not concern the delivery. A delivery that was already told of this cancel needs nothing.
                 # Any other that the batch cannot take must get a check of its own.
                 is_same_task = delivery.task_id in ("", canceled_id)
-                if is_same_task and delivery.state == State.WAITING and not delivery.has_ended:
+                if is_same_task and delivery.state == DeliveryState.WAITING and not delivery.has_ended:
                     waiting.append(delivery)
                 elif not (is_same_task and _is_settled(delivery)):
                     handled_task_ids.discard(canceled_id)
@@ -203,7 +203,7 @@ class Synchronizer:
         except Exception, SystemExit:  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
-        statements.change_many(entry_ids, partial(_end_claim, claimed_until))
+        statements.change_many(entry_ids, partial(_schedule_checks, claimed_until))
         return True
 
     def _reference_if_never_begun(self, ending: Ending) -> str | None:
@@ -232,7 +232,7 @@ class Synchronizer:
 
     def _settle_delivery(self, reference: str, check_at: float) -> None:
         row = Delivery.objects.filter(reference=reference)
-        claimed_until = time.time() + CLAIM_SECONDS
+        claimed_until = time.time() + TAKEN_SECONDS
         is_claimed = row.filter(check_at=check_at).update(check_at=claimed_until)
         if not is_claimed:
             return
@@ -260,7 +260,7 @@ def _outbox() -> QuerySet[OutboxEntry]:
     return OutboxEntry.objects.using(entries.database())
 
 
-def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
+def _schedule_checks(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
     """Schedule the next checks of a batch: after retention for the settled deliveries, and now for the others."""
     claimed = [delivery for delivery in locked if delivery.check_at == claimed_until]
     settled = [delivery for delivery in claimed if _is_settled(delivery)]
@@ -272,7 +272,7 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 
 def _is_settled(canceled: Delivery) -> bool:
     """A sensitive message needs more checks, to delete it once Orbit has erased the payload."""
-    return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")
+    return canceled.state == DeliveryState.REVOKED and SECRECY not in (canceled.message or "")
 
 
 def _settle_mass_cancel(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:

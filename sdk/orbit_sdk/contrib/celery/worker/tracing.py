@@ -24,11 +24,11 @@ from celery.worker.request import Request
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.outgoing import sending
 from orbit_sdk.contrib.celery.outgoing.sending import Outgoing
-from orbit_sdk.contrib.celery.storage.deliveries import Ending
+from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
 from orbit_sdk.contrib.celery.storage.stages import REQUEUED_OUTCOME
 from orbit_sdk.contrib.celery.worker import presence, requests, results
 from orbit_sdk.contrib.celery.worker.commits import Commit
@@ -60,7 +60,7 @@ class Trace(abc.ABC):
         self._delivery = delivery
         self.retry_of: Fail | None = None  # the cause of a retry that the task has sent
         self._phase = _Phase.TRACER
-        self._ending: Ending | None = None
+        self._ending: Conclusion | None = None
         self._own: list[Outgoing] = []
         self._successors: list[Outgoing] = []
         # For each chord among the successors, the call that makes the result backend begin to count its members.
@@ -68,7 +68,7 @@ class Trace(abc.ABC):
         self._started_at = time.time()
         self._hook_watch = ExitStack()
 
-    def run(self, *, is_start: bool = True) -> Ending:
+    def run(self, *, is_start: bool = True) -> Conclusion:
         """Return the ending. `is_committed` then says whether that was stored."""
         methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
         backend_calls = internals.intercepting(
@@ -185,7 +185,7 @@ class Trace(abc.ABC):
         if self._phase is _Phase.COMMITTED:  # A hook has failed, which cannot change the outcome any more.
             return None
         if state == states.SUCCESS:
-            self._end(Ending(State.SUCCESS, results.stored(self._request, value_or_error)), store)
+            self._end(Conclusion(DeliveryState.SUCCESS, results.stored(self._request, value_or_error)), store)
         elif state == states.FAILURE:
             self._end(requests.failure_of(value_or_error), store)
         else:
@@ -197,9 +197,9 @@ class Trace(abc.ABC):
             self._end_with_retry(error, _store_nothing)
         elif state in (states.IGNORED, None):
             # None means that the tracer has skipped the task, because of `worker_deduplicate_successful_tasks`.
-            self._end(Ending(State.IGNORED, results.IGNORED), _store_nothing)
+            self._end(Conclusion(DeliveryState.IGNORED, results.IGNORED), _store_nothing)
         elif isinstance(error, Reject) and error.requeue and self._request.task.acks_late:
-            self._end(Ending(State.WAITING, REQUEUED_OUTCOME, due_at=time.time()), _store_nothing)
+            self._end(Conclusion(DeliveryState.WAITING, REQUEUED_OUTCOME, due_at=time.time()), _store_nothing)
         else:
             self._fail(error)
 
@@ -211,15 +211,17 @@ class Trace(abc.ABC):
         if not is_chord_poll:
             self.retry_of = _cause_of(retry)
         if isinstance(retry, PolicyRetry):
-            self._end(replace(requests.failure_of(retry.exc), state=State.WAITING), store)
+            self._end(replace(requests.failure_of(retry.exc), state=DeliveryState.WAITING), store)
         elif sent_retry is None and uses_orbit(self._request.app):
             self._fail(TaskError("the task raised Retry without sending a retry. Call self.retry()"))
         elif sent_retry is None:
-            self._end(Ending(State.MOVED, "retried through another broker"), store)
+            self._end(Conclusion(DeliveryState.MOVED, "retried through another broker"), store)
         elif sent_retry.task.queue != self._delivery.queue:
-            self._end(Ending(State.MOVED, f"retried in the queue {sent_retry.task.queue}"), store)
+            self._end(Conclusion(DeliveryState.MOVED, f"retried in the queue {sent_retry.task.queue}"), store)
         else:
-            self._end(Ending(State.WAITING, str(retry), retry=sent_retry.message, due_at=sent_retry.due_at), store)
+            self._end(
+                Conclusion(DeliveryState.WAITING, str(retry), retry=sent_retry.message, due_at=sent_retry.due_at), store
+            )
 
     def _last_retry(self) -> Outgoing | None:
         for outgoing in reversed(self._own):
@@ -233,8 +235,8 @@ class Trace(abc.ABC):
         requests.announce_failure(self._request, error)
         requests.log_failure_outside_tracer(self._request, error)
 
-    def _end(self, ending: Ending, store: Callable[[], object]) -> None:
-        successors, chords = (self._successors, self._chords) if ending.state is State.SUCCESS else ([], [])
+    def _end(self, ending: Conclusion, store: Callable[[], object]) -> None:
+        successors, chords = (self._successors, self._chords) if ending.state is DeliveryState.SUCCESS else ([], [])
         # A retry in the same queue is stored in the delivery, and is not sent as a new task.
         messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not ending.retry]
         commit = Commit(self._request, self._delivery, ending, store, messages, chords)

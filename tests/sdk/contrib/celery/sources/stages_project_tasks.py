@@ -6,15 +6,14 @@ from unittest import mock
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 
 if find_spec("orbit_sdk.contrib.celery.storage"):
     from orbit_sdk.contrib.celery.project import Identity, this_process
     from orbit_sdk.contrib.celery.storage import deliveries, revocations
-    from orbit_sdk.contrib.celery.storage.deliveries import Ending
+    from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
 else:  # The last release runs this program too.
     from orbit_sdk.contrib.celery import deliveries, revocations
-    from orbit_sdk.contrib.celery.deliveries import Ending
     from orbit_sdk.contrib.celery.identity import Identity, this_process
 
 this_process.identity = Identity("celery@host", 1)
@@ -22,19 +21,19 @@ ATTEMPT = SimpleNamespace(task=SimpleNamespace(task_id="task"), attempt=1, fenci
 
 
 def ending(state, outcome):
-    return lambda row: deliveries.end(row, Ending(state, outcome))
+    return lambda row: deliveries.end(row, Conclusion(state, outcome))
 
 
 EVENTS = {
     "start_first": lambda row: deliveries.start_first(ATTEMPT, row.pk),
     "start": lambda row: deliveries.start(ATTEMPT, row),
-    "retry": ending(State.WAITING, "Retry in 1s"),
-    "requeue": ending(State.WAITING, "requeued"),
-    "succeed": ending(State.SUCCESS, {"purged_at": None}),  # A result may look like a mark.
-    "fail": ending(State.FAILURE, {"code": "ValueError"}),
-    "revoke": ending(State.REVOKED, "revoked"),
-    "ignore": ending(State.IGNORED, None),
-    "move": ending(State.MOVED, "moved"),
+    "retry": ending(DeliveryState.WAITING, "Retry in 1s"),
+    "requeue": ending(DeliveryState.WAITING, "requeued"),
+    "succeed": ending(DeliveryState.SUCCESS, {"purged_at": None}),  # A result may look like a mark.
+    "fail": ending(DeliveryState.FAILURE, {"code": "ValueError"}),
+    "revoke": ending(DeliveryState.REVOKED, "revoked"),
+    "ignore": ending(DeliveryState.IGNORED, None),
+    "move": ending(DeliveryState.MOVED, "moved"),
     "reopen": lambda row: deliveries.reopen(row, "replay"),
     "link": lambda row: deliveries.link(row, "task"),
     "abandon": deliveries.abandon,

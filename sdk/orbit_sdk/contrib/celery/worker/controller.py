@@ -23,7 +23,7 @@ from orbit_sdk.contrib.celery import internals, unsupported
 from orbit_sdk.contrib.celery.logfile import enable_loggers
 from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.project import Identity, all_tasks, declared_queues, this_process, this_worker
-from orbit_sdk.contrib.celery.worker import late_endings, loading
+from orbit_sdk.contrib.celery.worker import loading, lost_attempts
 from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_timer
 from orbit_sdk.contrib.celery.worker.presence import Presence
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
@@ -168,7 +168,7 @@ class Controller(CeleryWorker):
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
-            on_loss=partial(late_endings.loss_report, self.app, fails_plain_tasks=self.has_celery_defaults),
+            on_loss=partial(lost_attempts.loss_report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )
 
     def _watch_template(self, stopping: threading.Event) -> None:

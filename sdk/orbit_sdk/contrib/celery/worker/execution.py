@@ -25,7 +25,7 @@ from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
 from orbit_sdk.contrib.celery.outgoing import sending
 from orbit_sdk.contrib.celery.storage import deliveries, revocations
 from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
-from orbit_sdk.contrib.celery.worker import late_endings, rate_limits, requests, results, time_limits
+from orbit_sdk.contrib.celery.worker import lost_attempts, rate_limits, requests, results, time_limits
 from orbit_sdk.contrib.celery.worker.bootsteps import Consumer
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.concealing import concealing
@@ -254,14 +254,14 @@ class Run(Trace):
         The synchronizer can store any other ending later, from the attempt's report to Orbit.
         """
         try:
-            with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
+            with waiting_for_database(partial(lost_attempts.should_stop, self._request.task, self._ctx)):
                 ending = self.run()
         except time_limits.Terminated:
             time.sleep(time_limits.KILL_SECONDS_MAX)  # The worker is about to kill this process.
             raise
         finally:
             close_caches()
-        late_endings.alert_synchronizer(self._ctx)
+        lost_attempts.alert_synchronizer(self._ctx)
         has_retry_or_replacement = bool(self._own) or ending.state is DeliveryState.MOVED
         if has_retry_or_replacement and not self.is_committed:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
@@ -352,8 +352,8 @@ class Run(Trace):
             if is_later_try:
                 time.sleep(pause)
                 # Nothing runs such a task again, and only this process knows its ending, so that is worth a long wait.
-                if late_endings.outlives_lease(self._request.task, self._ctx):
-                    late_endings.wait_out_outage(ended_at)
+                if lost_attempts.outlives_lease(self._request.task, self._ctx):
+                    lost_attempts.wait_out_outage(ended_at)
             try:
                 if commit.write():
                     return True

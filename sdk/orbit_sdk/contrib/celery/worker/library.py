@@ -19,7 +19,7 @@ from orbit_sdk.contrib.celery.messages import VERSION
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState
 from orbit_sdk.contrib.celery.options import CHORD_UNLOCK, options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, declared_queues
-from orbit_sdk.contrib.celery.worker import late_endings
+from orbit_sdk.contrib.celery.worker import lost_attempts
 from orbit_sdk.contrib.celery.worker.controller import Controller, ManagedController, set_up_logging
 from orbit_sdk.contrib.celery.worker.execution import reconciler_for, run_attempt
 from orbit_sdk.contrib.celery.worker.loading import keeping_variables, load_in_child, prepare_tasks
@@ -87,8 +87,8 @@ class CeleryTasks:
                 load=partial(load_in_child, name),
                 reconcile=reconciler_for(task, options),
             )
-            if late_endings.is_plain(task):
-                handlers.let_outlive_lease(name, VERSION, partial(late_endings.record_kill, task))
+            if lost_attempts.is_plain(task):
+                handlers.let_outlive_lease(name, VERSION, partial(lost_attempts.record_kill, task))
 
     def set_up_supervisor(self) -> None:
         prepare_tasks(self._app)

@@ -180,20 +180,20 @@ class Report:
     hold: str | None = None
 
     def item(self, attempt_id: str, fencing_token: str) -> frames.FinishItem:
-        held = attempt_id, fencing_token
+        ids = attempt_id, fencing_token
         if self.outcome == "SUCCEEDED":
-            return frames.Succeeded(*held, frames.raw(self.result))
+            return frames.Succeeded(*ids, frames.raw(self.result))
         error = self.error_report
         if self.outcome == "CANCELED":
-            return frames.Canceled(*held, error)
+            return frames.Canceled(*ids, error)
         if self.outcome == "WAITING":
             wait = None if self.wait is None else msgspec.json.decode(self.wait, type=frames.Wait)
             snooze = None if self.snooze_ms is None else frames.Snooze(self.snooze_ms, cast("Any", self.hold))
-            return frames.Waiting(*held, wait, error, self.is_postponed, snooze)
+            return frames.Waiting(*ids, wait, error, self.is_postponed, snooze)
         assert error is not None  # noqa: S101 (the other outcomes have a code)
         if self.outcome == "FAILED":
-            return frames.Failed(*held, error, self.retryable, self.retry_requested, self.retry_after_ms)
-        return frames.Unknown(*held, error) if self.outcome == "UNKNOWN" else frames.Lost(*held, error)
+            return frames.Failed(*ids, error, self.retryable, self.retry_requested, self.retry_after_ms)
+        return frames.Unknown(*ids, error) if self.outcome == "UNKNOWN" else frames.Lost(*ids, error)
 
     @property
     def error_report(self) -> frames.ErrorReport | None:

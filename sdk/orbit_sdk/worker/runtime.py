@@ -76,7 +76,7 @@ class Runtime:
         self._events = EventQueue(log)
         self.log_event = self._events.emit
         self._pulse = Pulse(on_beat)
-        self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * RESOURCE_KEY_SHARE)
+        self._stopping = Stopping(resource_key_seconds=settings.drain_timeout * RESOURCE_KEY_SHARE)
 
         numbers = Numbers.DECIMAL if settings.decimals else Numbers.EXACT
         self.protocol = WorkerProtocol(profile, self, numbers=numbers)

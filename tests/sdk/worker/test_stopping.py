@@ -8,7 +8,7 @@ from orbit_sdk.worker.stopping.draining import HANDOVER_SECONDS, Stopping, StopR
 
 @pytest.fixture
 def stopping() -> Stopping:
-    return Stopping(key_holding_seconds=10)
+    return Stopping(resource_key_seconds=10)
 
 
 def test_only_the_first_request_begins_the_drain_timeout(stopping: Stopping) -> None:

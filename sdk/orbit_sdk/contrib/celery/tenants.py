@@ -61,7 +61,7 @@ def activated(request: Request, attempt: object = None) -> AbstractContextManage
 
 @contextmanager
 def activated_if_possible(request: Request) -> Iterator[None]:
-    """Storing an ending must work even if the project has deleted the tenant."""
+    """Storing a conclusion must work even if the project has deleted the tenant."""
     with ExitStack() as stack:
         try:
             stack.enter_context(activated(request))

@@ -31,15 +31,15 @@ def execute(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
     """Run a handler in this thread, with its own context variables. Never raises, not even for SystemExit."""
-    ending = _Finisher(context, with_traceback, on_outcome)
-    return contextvars.copy_context().run(_execute, handler, context, ending)
+    finisher = _Finisher(context, with_traceback, on_outcome)
+    return contextvars.copy_context().run(_execute, handler, context, finisher)
 
 
-def _execute(handler: Handler, context: Context, ending: _Finisher) -> Report:
+def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
-    _finisher.set(ending)
+    _finisher.set(finisher)
     if context._steps is not None:
         context._steps.enter_handler()
     context.task.sensitive |= handler.sensitive
@@ -49,9 +49,9 @@ def _execute(handler: Handler, context: Context, ending: _Finisher) -> Report:
             with context._child_keys.in_handler(), keyed_enqueues(context, when=handler.steps):
                 result = handler.function(context, payload)
             context.require_no_wait()
-            report = ending.conclude(outcomes.report_of_result(result))
+            report = finisher.conclude(outcomes.report_of_result(result))
         except BaseException as error:
-            report = ending.conclude_error(error)
+            report = finisher.conclude_error(error)
         set_outcome(span, report.outcome)
         return report
 
@@ -62,7 +62,7 @@ async def execute_coroutine(
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
-    ending = _Finisher(context, with_traceback, on_outcome)
+    finisher = _Finisher(context, with_traceback, on_outcome)
     context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:
@@ -70,35 +70,32 @@ async def execute_coroutine(
             with keyed_enqueues(context, when=handler.steps):
                 async with awaiting_thread_calls(context):
                     result = await context._await_handler(handler.function(context, payload))
-            report = ending.conclude(outcomes.report_of_result(result))
+            report = finisher.conclude(outcomes.report_of_result(result))
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and context.cancelled:
-                report = ending.conclude(Report("CANCELED"), error)
+                report = finisher.conclude(Report("CANCELED"), error)
             else:
-                report = ending.conclude_error(error)
+                report = finisher.conclude_error(error)
         set_outcome(span, report.outcome)
         return report
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:
     """Announce the handler's result early, as a Django task does before it sends `task_finished`."""
-    ending = _finisher.get()
-    if ending is not None:
-        ending.announce(partial(outcomes.report_of_result, result), has_receivers)
+    finisher = _finisher.get()
+    if finisher is not None:
+        finisher.announce(partial(outcomes.report_of_result, result), has_receivers)
 
 
 def will_raise(error: BaseException, *, has_receivers: bool) -> None:
-    ending = _finisher.get()
-    if ending is not None:
-        ending.announce_error(_exception_to_report(error), has_receivers)
+    finisher = _finisher.get()
+    if finisher is not None:
+        finisher.announce_error(_exception_to_report(error), has_receivers)
 
 
 @dataclass
 class _Finisher:
-    """Ends an attempt (unrelated to the server's endings).
-
-    It announces the outcome, logs it, and only then frees the variables that logging may read.
-    """
+    """Announces an attempt's outcome, logs it, and only then frees the variables that logging may read."""
 
     context: Context
     with_traceback: bool
@@ -141,7 +138,7 @@ class _Finisher:
         return self.conclude(report, raised, error)
 
 
-_finisher: contextvars.ContextVar[_Finisher | None] = contextvars.ContextVar("orbit_ending", default=None)
+_finisher: contextvars.ContextVar[_Finisher | None] = contextvars.ContextVar("orbit_finisher", default=None)
 
 
 def _log_error(error: BaseException, context: Context) -> None:

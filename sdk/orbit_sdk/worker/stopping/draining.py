@@ -176,10 +176,10 @@ class Stopping:
     `stop`, `drain` and `restart` return whether the drain timeout begins.
     """
 
-    def __init__(self, *, key_holding_seconds: float) -> None:
+    def __init__(self, *, resource_key_seconds: float) -> None:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
         self.error: BaseException | None = None
-        self._key_holding_seconds = key_holding_seconds  # How long into a drain a task with a resource key runs on.
+        self._resource_key_seconds = resource_key_seconds  # How long into a drain a task with a resource key runs on.
         self._keeps_resource_keys_until = math.inf
         self._handover_at = math.inf
 
@@ -227,7 +227,7 @@ class Stopping:
     def _drain_for(self, reason: StopReason, now: float) -> bool:
         is_first = not self.has_deadline
         if is_first:
-            self._keeps_resource_keys_until = now + self._key_holding_seconds
+            self._keeps_resource_keys_until = now + self._resource_key_seconds
         self.reasons |= {reason}
         return is_first
 

@@ -1,8 +1,7 @@
 """Reads deliveries, and moves them between their stages.
 
 Several attempts and the synchronizer may compete for one delivery. So each change either locks the row, or returns
-False if the row has changed since it was read. Here, a `Step` is a transition between stages, and an `Conclusion` the
-outcome of one run.
+False if the row has changed since it was read.
 """
 
 import json
@@ -75,19 +74,19 @@ def _running(ctx: Context) -> dict[str, object]:
     }
 
 
-def end(delivery: Delivery, ending: Conclusion) -> bool:
-    """Store the ending in the row. The object keeps its old state, so that a failed transaction can be repeated."""
-    fields: dict[str, object] = {"state": ending.state, "outcome": as_text(ending.outcome)}
-    if ending.state is DeliveryState.WAITING:
-        fields["starts_at"] = ending.due_at or time.time()
+def end(delivery: Delivery, conclusion: Conclusion) -> bool:
+    """Store the conclusion in the row. The object keeps its old state, so that a failed transaction can be repeated."""
+    fields: dict[str, object] = {"state": conclusion.state, "outcome": as_text(conclusion.outcome)}
+    if conclusion.state is DeliveryState.WAITING:
+        fields["starts_at"] = conclusion.due_at or time.time()
     else:
         # Both flags outlast a replay, so that a chord counts the task once and its chain is sent once.
-        fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is DeliveryState.SUCCESS)
-    if ending.retry is not None:
-        fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
+        fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or conclusion.state is DeliveryState.SUCCESS)
+    if conclusion.retry is not None:
+        fields["retry"] = json.dumps({**conclusion.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
     # OVERRULE replaces a result that is already stored, because Orbit's final state differs from it.
-    step = Transition.END if stages.allows(Transition.END, delivery) else Transition.OVERRULE
-    return _update_row(step, delivery, fields)
+    transition = Transition.END if stages.allows(Transition.END, delivery) else Transition.OVERRULE
+    return _update_row(transition, delivery, fields)
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
@@ -126,32 +125,32 @@ def abandon(delivery: Delivery) -> bool:
     return _make_transition(Transition.ABANDON, delivery, stages.ABANDONED_MARK)
 
 
-def _make_transition(step: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    is_updated = _update_row(step, delivery, fields)
+def _make_transition(transition: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
+    is_updated = _update_row(transition, delivery, fields)
     if is_updated:
         vars(delivery).update(fields)
     return is_updated
 
 
-def _update_row(step: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    _check(step, delivery, fields)
+def _update_row(transition: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
+    _check(transition, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
     # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every
     # synchronizer, and each would report the loss.
-    if step is Transition.ABANDON:
+    if transition is Transition.ABANDON:
         as_read["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=as_read)
 
 
-def _update_allowed(step: Transition, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
-    allowed = [delivery for delivery in locked if stages.allows(step, delivery)]
+def _update_allowed(transition: Transition, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
+    allowed = [delivery for delivery in locked if stages.allows(transition, delivery)]
     for delivery in allowed:
-        _check(step, delivery, fields)
+        _check(transition, delivery, fields)
     return statements.update_many(allowed, **fields)
 
 
-def _check(step: Transition, delivery: Delivery, fields: Mapping[str, object]) -> None:
-    stages.check(step, stage_of(delivery), stages.stage_in({**vars(delivery), **fields}))
+def _check(transition: Transition, delivery: Delivery, fields: Mapping[str, object]) -> None:
+    stages.check(transition, stage_of(delivery), stages.stage_in({**vars(delivery), **fields}))
 
 
 @contextmanager
@@ -197,10 +196,10 @@ def _superseded() -> Fail:
     return Fail("ATTEMPT_FENCED", "a later attempt or a decision has replaced this attempt", retryable=True)
 
 
-def has_ended_as(delivery: Delivery, ending: Conclusion) -> bool:
-    """Whether this attempt's ending is stored. A commit can raise an error and still take effect."""
+def has_ended_as(delivery: Delivery, conclusion: Conclusion) -> bool:
+    """Whether this attempt's conclusion is stored. A commit can raise an error and still take effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
-    return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
+    return Delivery.objects.filter(reference=delivery.reference, state=conclusion.state, **same_attempt).exists()
 
 
 def conclusion_of(delivery: Delivery) -> Conclusion:

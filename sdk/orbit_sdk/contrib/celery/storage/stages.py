@@ -1,4 +1,4 @@
-"""The state machine of a delivery: its stages, the events (`Transition`) that change them, and how its row stores them."""
+"""The state machine of a delivery: its stages, the transitions between them, and how its row stores them."""
 
 import enum
 import json
@@ -11,7 +11,7 @@ from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 
 
 class Stage(enum.Enum):
-    """This is finer than the `State` in a delivery's row."""
+    """This is finer than the `state` in a delivery's row."""
 
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
     REQUEUED = enum.auto()  # A run has put the message back in its queue, so the next run is a redelivery.
@@ -45,7 +45,7 @@ WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)
 STARTED = (Stage.RUNNING, Stage.ABANDONED)
 RESULTS = (Stage.SUCCESS, Stage.FAILURE, Stage.REVOKED)
 
-# For each step, the stages in which it may happen, and those to which it may lead from there.
+# For each transition, the stages in which it may happen, and those to which it may lead from there.
 TRANSITIONS: dict[Transition, dict[Stage, tuple[Stage, ...]]] = {
     Transition.START: dict.fromkeys(WAITING + STARTED, (Stage.RUNNING,)),
     Transition.END: dict.fromkeys(WAITING + STARTED, (*RESULTS, Stage.IGNORED, Stage.MOVED, *IN_QUEUE)),
@@ -58,13 +58,13 @@ TRANSITIONS: dict[Transition, dict[Stage, tuple[Stage, ...]]] = {
 }
 
 
-def allows(step: Transition, delivery: Delivery) -> bool:
-    return stage_of(delivery) in TRANSITIONS[step]
+def allows(transition: Transition, delivery: Delivery) -> bool:
+    return stage_of(delivery) in TRANSITIONS[transition]
 
 
-def check(step: Transition, source: Stage, target: Stage) -> None:
-    if target not in TRANSITIONS[step].get(source, ()):
-        raise RuntimeError(f"{step.name} cannot take a delivery from {source.name} to {target.name}")
+def check(transition: Transition, source: Stage, target: Stage) -> None:
+    if target not in TRANSITIONS[transition].get(source, ()):
+        raise RuntimeError(f"{transition.name} cannot take a delivery from {source.name} to {target.name}")
 
 
 # -- Storage

@@ -7,9 +7,7 @@ that no attempt has stored.
 - The *controller* replaces Celery's worker object. A parameter named `worker` is always Orbit's worker.
 - A *child* is a process that runs tasks. It can give the worker an *overseer*, which the worker calls several times a
   second during the attempt.
-- A delivery's *ending* is the state and the outcome in which a run leaves it. Only `synchronizer.py` reads the
-  server's endings.
+- A run's *conclusion* is the state and the outcome in which it leaves its delivery.
 - A *plain* task has no safe retry policy, `atomic` or `reconcile`, so nothing would repeat or reconcile it.
-- `TaskState` is the state of Orbit's task, `State` is that of a delivery, and `states` has Celery's.
 - `own_statements()` marks queries as Orbit's, which have a time limit, unlike `project_statements()`.
 """

@@ -32,7 +32,7 @@ class Commit:
 
     request: Request
     delivery: Delivery
-    ending: Conclusion
+    conclusion: Conclusion
     store_result: Callable[[], object]
     messages: Sequence[sending.Outgoing] = ()
     # Each function creates the result backend's counter for a new chord.
@@ -43,7 +43,7 @@ class Commit:
         """Return False, and write nothing, if the delivery has changed. After an error, this can be called again."""
         connection = connections[entries.database()]
         with own_statements(), nullcontext() if self._is_one_statement else read_committed():
-            if not deliveries.end(self.delivery, self.ending):
+            if not deliveries.end(self.delivery, self.conclusion):
                 return False
             with (
                 internals.deferring_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
@@ -62,10 +62,10 @@ class Commit:
             call_hook(errback)
 
     def _tell_celery(self) -> None:
-        # If this ending replaces a success, the old result is deleted, because most backends refuse to overwrite one.
+        # If this replaces a success, the old result is deleted, because most backends refuse to overwrite one.
         if self.delivery.state == DeliveryState.SUCCESS:
             forget_result(self.request.task, self.request.id)
-        if self.ending.state in (DeliveryState.FAILURE, DeliveryState.REVOKED):
+        if self.conclusion.state in (DeliveryState.FAILURE, DeliveryState.REVOKED):
             self._forget_revoked_members()
         for create_counter in self.chord_counters:
             create_counter()
@@ -87,7 +87,7 @@ class Commit:
     def _is_one_statement(self) -> bool:
         """Whether the update of the delivery is the only write, so that it needs no transaction."""
         request = self.request
-        if self.ending.state is not DeliveryState.SUCCESS or self.messages or self.chord_counters:
+        if self.conclusion.state is not DeliveryState.SUCCESS or self.messages or self.chord_counters:
             return False
         is_ignored = request.task.ignore_result and internals.ignores_result(request)
         has_no_result = is_ignored or isinstance(request.task.backend, DisabledBackend)

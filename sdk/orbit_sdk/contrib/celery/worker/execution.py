@@ -1,4 +1,4 @@
-"""Runs one attempt of a Celery task, and turns its ending into what the worker reports to Orbit.
+"""Runs one attempt of a Celery task, and turns its conclusion into what the worker reports to Orbit.
 
 The attempt first records itself in the delivery, so that no earlier attempt can store an outcome. Raising `Suspended`
 makes Orbit run the task again later.
@@ -51,7 +51,7 @@ CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
 
 
 def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) -> object:
-    """If an earlier attempt has stored its ending, only report that."""
+    """If an earlier attempt has stored its conclusion, only report that."""
     with _waiting_out_errors(ctx):
         try:
             delivery = _start_delivery(task, ctx, payload)
@@ -69,18 +69,18 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
 def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> object:
     task = request.task
     with _waiting_out_errors(ctx):
-        ending = _discard_if_revoked(ctx, request, delivery)
-        if ending is None:
+        conclusion = _discard_if_revoked(ctx, request, delivery)
+        if conclusion is None:
             _wait_if_early(ctx, request, delivery)
-    if ending is not None:
-        return _report(ctx, ending)
+    if conclusion is not None:
+        return _report(ctx, conclusion)
     _announce(request)
     run = Run(ctx, options, request, delivery)
     # This task sends a chord's body, to which the revocations of the chord must apply.
     sends_chord_body = task.name == CHORD_UNLOCK
     with sending.continuing(delivery) if sends_chord_body else nullcontext():
-        ending = run.to_end()
-    return _report(ctx, ending, run.retry_of)
+        conclusion = run.to_end()
+    return _report(ctx, conclusion, run.retry_of)
 
 
 def _start_delivery(task: Task, ctx: Context, payload: Any) -> Delivery:
@@ -181,27 +181,27 @@ def _announce(request: Request) -> None:
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
 
-def _report(ctx: Context, ending: Conclusion, retry_of: Fail | None = None) -> object:
-    if ending.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
-        return ending.outcome
-    if ending.state in (DeliveryState.REVOKED, DeliveryState.MOVED):
-        _cancel(ctx, ending, retry_of)
-    if ending.due_at is None:
-        is_retried_by_policy = ending.state is DeliveryState.WAITING
-        raise Fail(**ending.outcome, retryable=is_retried_by_policy)
-    if ending.retry is not None:
-        ctx.log.info("%s", ending.outcome)
-    raise Suspended(_until(ending.due_at), retry_of=retry_of)
+def _report(ctx: Context, conclusion: Conclusion, retry_of: Fail | None = None) -> object:
+    if conclusion.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
+        return conclusion.outcome
+    if conclusion.state in (DeliveryState.REVOKED, DeliveryState.MOVED):
+        _cancel(ctx, conclusion, retry_of)
+    if conclusion.due_at is None:
+        is_retried_by_policy = conclusion.state is DeliveryState.WAITING
+        raise Fail(**conclusion.outcome, retryable=is_retried_by_policy)
+    if conclusion.retry is not None:
+        ctx.log.info("%s", conclusion.outcome)
+    raise Suspended(_until(conclusion.due_at), retry_of=retry_of)
 
 
-def _cancel(ctx: Context, ending: Conclusion, retry_of: Fail | None) -> NoReturn:
+def _cancel(ctx: Context, conclusion: Conclusion, retry_of: Fail | None) -> NoReturn:
     """Request a cancel, and suspend the task, which Orbit then cancels. A worker cannot report CANCELED unasked."""
     try:
-        DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome, children=False)
+        DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(conclusion.outcome, children=False)
     except PermissionDenied as error:
-        reason = f"{ending.outcome}, and the worker may not cancel tasks"
+        reason = f"{conclusion.outcome}, and the worker may not cancel tasks"
         requests.log_failure_without_result(ctx.task.handler, ctx.task.task_id, reason)
-        raise Fail(ending.state.value, reason) from error
+        raise Fail(conclusion.state.value, reason) from error
     except OrbitError as error:
         raise postponed(ctx, f"the task cannot be canceled: {error}") from error
     raise Suspended(_until(time.time()), retry_of=retry_of)
@@ -240,7 +240,7 @@ def _with_tenant(request: Request, ctx: Context, payload: Any) -> Iterator[None]
 
 
 class Run(Trace):
-    """Calls the function with its time limits and Orbit's options, and stores its ending despite short outages."""
+    """Calls the function with its time limits and Orbit's options, and stores its conclusion despite short outages."""
 
     def __init__(self, ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> None:
         super().__init__(request, delivery)
@@ -248,24 +248,24 @@ class Run(Trace):
         self._options = options
 
     def to_end(self) -> Conclusion:
-        """Run the task, and return its ending.
+        """Run the task, and return its conclusion.
 
         Raises Unknown if a retry or a replacement could not be stored, because its message exists only in this process.
-        The synchronizer can store any other ending later, from the attempt's report to Orbit.
+        The synchronizer can store any other conclusion later, from the attempt's report to Orbit.
         """
         try:
             with waiting_for_database(partial(lost_attempts.should_stop, self._request.task, self._ctx)):
-                ending = self.run()
+                conclusion = self.run()
         except time_limits.Terminated:
             time.sleep(time_limits.KILL_SECONDS_MAX)  # The worker is about to kill this process.
             raise
         finally:
             close_caches()
         lost_attempts.alert_synchronizer(self._ctx)
-        has_retry_or_replacement = bool(self._own) or ending.state is DeliveryState.MOVED
+        has_retry_or_replacement = bool(self._own) or conclusion.state is DeliveryState.MOVED
         if has_retry_or_replacement and not self.is_committed:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
-        return ending
+        return conclusion
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
         """A failure to store STARTED or RETRY is only logged, because nothing depends on them."""
@@ -351,7 +351,7 @@ class Run(Trace):
             is_later_try = pause > 0
             if is_later_try:
                 time.sleep(pause)
-                # Nothing runs such a task again, and only this process knows its ending, so that is worth a long wait.
+                # Nothing runs such a task again, and only this process knows how it ended, which is worth a long wait.
                 if lost_attempts.outlives_lease(self._request.task, self._ctx):
                     lost_attempts.wait_out_outage(ended_at)
             try:
@@ -359,7 +359,7 @@ class Run(Trace):
                     return True
                 # The row has changed. An earlier try may have done that, by committing although it raised an error.
                 with own_statements():
-                    return is_later_try and deliveries.has_ended_as(self._delivery, commit.ending)
+                    return is_later_try and deliveries.has_ended_as(self._delivery, commit.conclusion)
             except CANNOT_BE_STORED:
                 raise  # The tracer fails the task with this error.
             except Exception as error:  # Each result backend has its own errors.

@@ -1,8 +1,8 @@
 """Handles a task whose lease is lost while it runs, or whose child process has reported nothing.
 
 A plain task keeps running after its lease is lost, because stopping it would only destroy its work. Orbit then makes
-the task UNKNOWN, and accepts only a success as a late report. Any other ending must be stored in the delivery, where
-the synchronizer reads it.
+the task UNKNOWN, and accepts only a success as a late report. Any other conclusion must be stored in the delivery,
+where the synchronizer reads it.
 
 After the loss of a child process, the delivery is read. If it shows that the function was not running, the task can
 simply run again. Otherwise, its options decide.
@@ -34,7 +34,7 @@ from orbit_sdk.worker.outcomes import Report, Suspended, failure, report_of_exce
 from orbit_sdk.worker.running.pool import Loss, report_of_loss
 from orbit_sdk.worker.session.attempts import Attempt
 
-OUTAGE_SECONDS_MAX = 900.0  # for which an ending waits for the database
+OUTAGE_SECONDS_MAX = 900.0  # for which a conclusion waits for the database
 PROBE_SECONDS = 1.0
 
 
@@ -76,8 +76,8 @@ def wait_out_outage(ended_at: float) -> bool:
 def alert_synchronizer(ctx: Context) -> None:
     """Make the synchronizer check the delivery at once, if the attempt has lost its lease.
 
-    The synchronizer may have seen the task become UNKNOWN before the ending was stored. Storing it changes nothing in
-    Orbit, so the synchronizer would not look again until its next routine check.
+    The synchronizer may have seen the task become UNKNOWN before the conclusion was stored. Storing it changes nothing
+    in Orbit, so the synchronizer would not look again until its next routine check.
     """
     if ctx.cancel_reason != "LEASE_LOST":
         return
@@ -89,7 +89,7 @@ def alert_synchronizer(ctx: Context) -> None:
 
 
 def record_kill(task: Task, ctx: Context, report: Report) -> None:
-    """Store the ending of a task that a hard time limit or `terminate` has killed, if its report may come too late.
+    """Store the conclusion of a task that a hard time limit or `terminate` has killed, if its report may come too late.
 
     After a database outage or a lost lease, the task may already be UNKNOWN, and Orbit would refuse the report.
     """

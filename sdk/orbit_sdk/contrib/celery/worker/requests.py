@@ -1,6 +1,6 @@
-"""Builds Celery's `Request` for a delivery, and gives Celery the endings and log records that its tracer misses.
+"""Builds Celery's `Request` for a delivery, and gives Celery the conclusions and log records that its tracer misses.
 
-Those endings are a revoke, a hard time limit and a lost worker.
+Those conclusions are a revoke, a hard time limit and a lost worker.
 """
 
 import logging
@@ -130,10 +130,10 @@ def announce_failure(request: Request, error: Exception) -> None:
 
 @concealed
 def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Conclusion:
-    """Store the task as REVOKED and send `task_revoked`, unless the row has changed. Return the ending either way."""
+    """Store the task as REVOKED and send `task_revoked`, unless the row has changed. Always return the conclusion."""
     backend = request.task.backend
     context = internals.context_of(request)
-    ending = Conclusion(DeliveryState.REVOKED, reason)
+    conclusion = Conclusion(DeliveryState.REVOKED, reason)
 
     def store() -> None:
         common = {"request": context, "store_result": request.store_errors}
@@ -144,14 +144,14 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
         else:
             backend.mark_as_revoked(request.id, reason, **common)
 
-    commit = Commit(request, delivery, ending, store)
+    commit = Commit(request, delivery, conclusion, store)
     if commit.write():
         with presence.watching_hooks(request, delivery.reference):
             # The task's own errbacks are not called. But the revoke fails the task's chord, which may have errbacks.
             commit.call_errbacks()
             cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
             call_hook(signals.task_revoked.send, request.task, request=context, **cause)
-    return ending
+    return conclusion
 
 
 def log_received(request: Request) -> None:

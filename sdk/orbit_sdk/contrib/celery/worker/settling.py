@@ -163,12 +163,12 @@ class Settlement:
         return NextCheck.AFTER_RETENTION
 
     def _resolve_unknown(self, task: Task) -> None:
-        """Reconcile an UNKNOWN task with the ending that its lost attempt has stored, so that no operator has to.
+        """Reconcile an UNKNOWN task with the conclusion that its lost attempt has stored, so that no operator has to.
 
         If it has stored none, mark the delivery as abandoned and log the loss once.
         """
-        delivery, ending = self._delivery, deliveries.conclusion_of(self._delivery)
-        if ending.state is DeliveryState.RUNNING:
+        delivery, conclusion = self._delivery, deliveries.conclusion_of(self._delivery)
+        if conclusion.state is DeliveryState.RUNNING:
             is_newly_lost = stage_of(delivery) is Stage.RUNNING
             if deliveries.abandon(delivery) and is_newly_lost:
                 _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
@@ -177,20 +177,20 @@ class Settlement:
             return
         decide = partial(self._client.reconcile_task, task.task_id, task.revision, reason=_RECORDED)
         try:
-            if ending.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
-                decide(Decision.SUCCEEDED, result=ending.outcome)
-            elif ending.state is DeliveryState.FAILURE:
-                decide(Decision.FAILED, error=ending.outcome)
+            if conclusion.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
+                decide(Decision.SUCCEEDED, result=conclusion.outcome)
+            elif conclusion.state is DeliveryState.FAILURE:
+                decide(Decision.FAILED, error=conclusion.outcome)
             # What remains is a wait, a revoke or a retry in another queue. Orbit has no decision for those, so the task
-            # gets another attempt, which continues from the delivery. That is safe only if the stored ending is the
+            # gets another attempt, which continues from the delivery. That is safe only if the stored conclusion is the
             # latest attempt's: a later attempt might have run the function without leaving a trace.
             elif delivery.attempt == task.attempts and not _is_restored(task):
                 # After a request to cancel, RETRY ends the task, and no attempt revokes the delivery.
-                if ending.state is DeliveryState.WAITING and task.cancel_requested:
+                if conclusion.state is DeliveryState.WAITING and task.cancel_requested:
                     requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
                 decide(Decision.RETRY)
         except (Conflict, PermissionDenied) as error:
-            _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, ending.state, error)
+            _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, conclusion.state, error)
 
     def _settle_ended(self, task: Task) -> NextCheck:
         delivery = self._delivery
@@ -262,10 +262,10 @@ class _KnownSuccess(Trace):
         The task has succeeded, so a FAILURE means that the tracer itself has failed, for example in sending a callback.
         Only NOT_KEPT is written: Orbit does not have the result, and another try would not change that.
         """
-        ending = commit.ending
+        conclusion = commit.conclusion
         try:
-            if ending.state is DeliveryState.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
-                raise TaskError(ending.outcome["details"]["traceback"])
+            if conclusion.state is DeliveryState.FAILURE and conclusion.outcome["code"] != results.NOT_KEPT:
+                raise TaskError(conclusion.outcome["details"]["traceback"])
             return commit.write()
         except Exception as error:  # The tracer would take this for a failure of the task.
             self._error = error

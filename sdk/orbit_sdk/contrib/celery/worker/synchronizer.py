@@ -8,8 +8,8 @@ To *settle* a delivery is to compare it with its task, and tell Celery what is m
   has no ending, such as an outbox entry that Orbit refused.
 - If many tasks were canceled at once, it stores their results as a batch.
 
-A synchronizer *claims* a delivery by setting `check_at` to a time in the future. The claim lasts while the row has that
-exact value, so a new ending, which resets `check_at`, ends it. If the process dies, the check becomes due again.
+A synchronizer *takes* a delivery by setting `check_at` to a time in the future. It stays taken while the row has that
+exact value, so a new ending, which resets `check_at`, frees it. If the process dies, the check becomes due again.
 """
 
 import logging
@@ -84,7 +84,7 @@ class Synchronizer:
         self._routine_at = 0.0
         self._prune_at = 0.0
         self._foreign: list[str] = []  # the names of the tasks whose endings are left to other synchronizers
-        # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is claimed.
+        # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is taken.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
     def run(self, stopping: threading.Event) -> None:
@@ -100,7 +100,7 @@ class Synchronizer:
 
     def _run_round_or_stand_by(self, stopping: threading.Event) -> float:
         pause = in_turn(self._lease, partial(self._run_round, stopping))
-        # No other process knows the batches that this one has claimed, so it finishes them without the lease.
+        # No other process knows the batches that this one has taken, so it finishes them without the lease.
         if self._lease.is_standby and self._settle_batch():
             return 0.0
         return pause
@@ -164,16 +164,16 @@ class Synchronizer:
         statements.change_many(references_to_check, partial(statements.update_many, is_urgent=True, check_at=_DUE_NOW))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
-        """Take canceled tasks out of their queues, and claim their deliveries as a batch for `_settle_batch`.
+        """Remove canceled tasks from their queues, and take their deliveries as a batch for `_settle_batch`.
 
         Return the IDs of the tasks that need no check of their own.
         """
         rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
         entry_by_reference = {reference_of(row.key): row for row in rows}
-        claimed_until = time.time() + BATCH_SECONDS
+        taken_until = time.time() + BATCH_SECONDS
         handled_task_ids = {row.task_id for row in entry_by_reference.values()}
 
-        def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
+        def take_waiting(locked: list[Delivery]) -> list[Delivery]:
             waiting = []
             for delivery in locked:
                 canceled_id = entry_by_reference[delivery.reference].task_id
@@ -186,24 +186,24 @@ class Synchronizer:
                 elif not (is_same_task and _is_settled(delivery)):
                     handled_task_ids.discard(canceled_id)
             deliveries.leave_queue(waiting)
-            return statements.update_many(waiting, is_urgent=True, check_at=claimed_until)
+            return statements.update_many(waiting, is_urgent=True, check_at=taken_until)
 
-        claimed = statements.change_many(entry_by_reference, claim_waiting)
-        if claimed:
-            entry_ids = {delivery.reference: entry_by_reference[delivery.reference].pk for delivery in claimed}
-            self._batches.append((entry_ids, claimed_until))
+        taken = statements.change_many(entry_by_reference, take_waiting)
+        if taken:
+            entry_ids = {delivery.reference: entry_by_reference[delivery.reference].pk for delivery in taken}
+            self._batches.append((entry_ids, taken_until))
         return handled_task_ids
 
     def _settle_batch(self) -> bool:
         if not self._batches:
             return False
-        entry_ids, claimed_until = self._batches.popleft()
+        entry_ids, taken_until = self._batches.popleft()
         try:
-            _settle_mass_cancel(self._app, self._client, list(entry_ids.values()), claimed_until)
+            _settle_mass_cancel(self._app, self._client, list(entry_ids.values()), taken_until)
         except Exception, SystemExit:  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
-        statements.change_many(entry_ids, partial(_schedule_checks, claimed_until))
+        statements.change_many(entry_ids, partial(_schedule_checks, taken_until))
         return True
 
     def _reference_if_never_begun(self, ending: Ending) -> str | None:
@@ -232,9 +232,9 @@ class Synchronizer:
 
     def _settle_delivery(self, reference: str, check_at: float) -> None:
         row = Delivery.objects.filter(reference=reference)
-        claimed_until = time.time() + TAKEN_SECONDS
-        is_claimed = row.filter(check_at=check_at).update(check_at=claimed_until)
-        if not is_claimed:
+        taken_until = time.time() + TAKEN_SECONDS
+        is_taken = row.filter(check_at=check_at).update(check_at=taken_until)
+        if not is_taken:
             return
         delivery = row.first()
         if delivery is None:
@@ -252,19 +252,19 @@ class Synchronizer:
         shortest, longest = _PAUSES[next_check]
         age = abs(time.time() - delivery.starts_at)
         pause = min(max(shortest, age / 2), longest)
-        # If an ending was read meanwhile, it has replaced the claim, and its urgent check must stay.
-        row.filter(check_at=claimed_until).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
+        # If an ending was read meanwhile, it has freed the delivery, and its urgent check must stay.
+        row.filter(check_at=taken_until).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
 
 
 def _outbox() -> QuerySet[OutboxEntry]:
     return OutboxEntry.objects.using(entries.database())
 
 
-def _schedule_checks(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
+def _schedule_checks(taken_until: float, locked: list[Delivery]) -> list[Delivery]:
     """Schedule the next checks of a batch: after retention for the settled deliveries, and now for the others."""
-    claimed = [delivery for delivery in locked if delivery.check_at == claimed_until]
-    settled = [delivery for delivery in claimed if _is_settled(delivery)]
-    unsettled = [delivery for delivery in claimed if not _is_settled(delivery)]
+    taken = [delivery for delivery in locked if delivery.check_at == taken_until]
+    settled = [delivery for delivery in taken if _is_settled(delivery)]
+    unsettled = [delivery for delivery in taken if not _is_settled(delivery)]
     after_retention, _ = _PAUSES[NextCheck.AFTER_RETENTION]
     statements.update_many(settled, is_urgent=False, check_at=time.time() + after_retention)
     return statements.update_many(unsettled, check_at=_DUE_NOW)
@@ -275,13 +275,12 @@ def _is_settled(canceled: Delivery) -> bool:
     return canceled.state == DeliveryState.REVOKED and SECRECY not in (canceled.message or "")
 
 
-def _settle_mass_cancel(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
+def _settle_mass_cancel(app: Celery, client: OrbitClient, entry_ids: Sequence[int], taken_until: float) -> None:
     """End the waiting deliveries of these outbox entries as REVOKED. Errors of the result backend pass through.
 
-    The synchronizer has *claimed* them by setting `check_at` to `claim`. One with another value is skipped, because
-    something else has happened to its task.
+    One whose `check_at` is no longer `taken_until` is skipped, because something else has happened to its task.
     """
-    _Batch(app, client, entry_ids, claim).settle()
+    _Batch(app, client, entry_ids, taken_until).settle()
 
 
 class _Batch:
@@ -291,10 +290,10 @@ class _Batch:
     outbox, stores many results per transaction, and sends `task_revoked` after each commit.
     """
 
-    def __init__(self, app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
+    def __init__(self, app: Celery, client: OrbitClient, entry_ids: Sequence[int], taken_until: float) -> None:
         self._app = app
         self._client = client
-        self._claim = claim
+        self._taken_until = taken_until
         self._connection = connections[entries.database()]
         sent = OutboxEntry.objects.using(self._connection.alias).filter(pk__in=entry_ids)
         columns = ("key", "task_id", "request", "created_at")
@@ -317,9 +316,9 @@ class _Batch:
                     self._finish(committed)
 
     def _end_locked(self, locked: list[Delivery]) -> list[Delivery]:
-        """End the claimed deliveries that are in no canvas. Return all claimed ones whose messages are readable."""
+        """End the taken deliveries that are in no canvas. Return all taken ones whose messages are readable."""
         for delivery in locked:
-            self._read_request_if_claimed(delivery)
+            self._read_request_if_taken(delivery)
         readable = [delivery for delivery in locked if delivery.reference in self._requests]
         without_canvas = [delivery for delivery in readable if not self._has_canvas(delivery)]
         deliveries.end_canceled(without_canvas, self._task_ids)
@@ -330,12 +329,12 @@ class _Batch:
         self._connection.validate_no_broken_transaction()  # Celery may have caught an error that broke it.
         return readable
 
-    def _read_request_if_claimed(self, delivery: Delivery) -> None:
+    def _read_request_if_taken(self, delivery: Delivery) -> None:
         reference = delivery.reference
         submission = decode(self._submission_texts[reference])
-        is_claimed = delivery.check_at == self._claim and delivery.task_id in ("", self._task_ids[reference])
+        is_taken = delivery.check_at == self._taken_until and delivery.task_id in ("", self._task_ids[reference])
         # The payload of a sensitive task may have been erased from its entry, and then has no reference.
-        if is_claimed and reference_in(submission.get("payload")) is not None:
+        if is_taken and reference_in(submission.get("payload")) is not None:
             self._requests[reference] = Settlement(self._app, self._client, delivery).request_in(submission)
 
     def _finish(self, committed: list[Delivery]) -> None:
@@ -355,7 +354,7 @@ class _Batch:
 
 
 def _is_in_canvas(request: Request) -> bool:
-    """The ending of such a task may lock a chord's counter or send messages, so it needs its own transaction."""
+    """Ending such a task may lock a chord's counter or send messages, so it needs its own transaction."""
     return bool(request.request_dict.get("chain") or request.request_dict.get("chord"))
 
 

@@ -51,7 +51,7 @@ class _Phase(enum.Enum):
     FUNCTION = enum.auto()
     RETURNED = enum.auto()  # The function has returned, so what the tracer sends now is a successor.
     COMMITTING = enum.auto()  # The commit is being written, or its errbacks are being called.
-    COMMITTED = enum.auto()  # The ending is stored, so only hooks and signals remain.
+    COMMITTED = enum.auto()  # The conclusion is stored, so only hooks and signals remain.
 
 
 class Trace(abc.ABC):
@@ -60,7 +60,7 @@ class Trace(abc.ABC):
         self._delivery = delivery
         self.retry_of: Fail | None = None  # the cause of a retry that the task has sent
         self._phase = _Phase.TRACER
-        self._ending: Conclusion | None = None
+        self._conclusion: Conclusion | None = None
         self._own: list[Outgoing] = []
         self._successors: list[Outgoing] = []
         # For each chord among the successors, the call that makes the result backend begin to count its members.
@@ -69,8 +69,8 @@ class Trace(abc.ABC):
         self._hook_watch = ExitStack()
 
     def run(self, *, is_start: bool = True) -> Conclusion:
-        """Return the ending. `is_committed` then says whether that was stored."""
-        methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
+        """Return the conclusion. `is_committed` then says whether that was stored."""
+        methods = {name: partial(self._intercept_conclusion, state) for name, state in _BACKEND_METHODS.items()}
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
         )
@@ -85,8 +85,8 @@ class Trace(abc.ABC):
             if not self.is_committed:
                 raise
             _log.exception("A hook of task %s failed after its outcome was stored.", self._request.id)
-        assert self._ending is not None
-        return self._ending
+        assert self._conclusion is not None
+        return self._conclusion
 
     @property
     def is_committed(self) -> bool:
@@ -170,8 +170,8 @@ class Trace(abc.ABC):
         self._store_progress(state, store)
         return result
 
-    def _intercept_ending(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
-        """Commit the ending that a call of the backend's `mark_as_…` stands for.
+    def _intercept_conclusion(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
+        """Commit the conclusion that a call of the backend's `mark_as_…` stands for.
 
         Calls by the task's function, by the commit itself or about another task pass through.
         """
@@ -235,12 +235,12 @@ class Trace(abc.ABC):
         requests.announce_failure(self._request, error)
         requests.log_failure_outside_tracer(self._request, error)
 
-    def _end(self, ending: Conclusion, store: Callable[[], object]) -> None:
-        successors, chords = (self._successors, self._chords) if ending.state is DeliveryState.SUCCESS else ([], [])
+    def _end(self, conclusion: Conclusion, store: Callable[[], object]) -> None:
+        successors, chords = (self._successors, self._chords) if conclusion.state is DeliveryState.SUCCESS else ([], [])
         # A retry in the same queue is stored in the delivery, and is not sent as a new task.
-        messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not ending.retry]
-        commit = Commit(self._request, self._delivery, ending, store, messages, chords)
-        self._ending, self._phase = ending, _Phase.COMMITTING
+        messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not conclusion.retry]
+        commit = Commit(self._request, self._delivery, conclusion, store, messages, chords)
+        self._conclusion, self._phase = conclusion, _Phase.COMMITTING
         try:
             is_committed = self._write(commit)
             if is_committed:

@@ -6,15 +6,17 @@ from unittest import mock
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
-
 if find_spec("orbit_sdk.contrib.celery.storage"):
+    from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
     from orbit_sdk.contrib.celery.project import Identity, this_process
     from orbit_sdk.contrib.celery.storage import deliveries, revocations
     from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
 else:  # The last release runs this program too.
     from orbit_sdk.contrib.celery import deliveries, revocations
+    from orbit_sdk.contrib.celery.deliveries import Ending as Conclusion
     from orbit_sdk.contrib.celery.identity import Identity, this_process
+    from orbit_sdk.contrib.celery.models import Delivery
+    from orbit_sdk.contrib.celery.models import State as DeliveryState
 
 this_process.identity = Identity("celery@host", 1)
 ATTEMPT = SimpleNamespace(task=SimpleNamespace(task_id="task"), attempt=1, fencing_token="1")

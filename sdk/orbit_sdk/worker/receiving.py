@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Protocol
@@ -186,15 +186,13 @@ class HandBackRule(Protocol):
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool: ...
 
 
+@dataclass(eq=False)
 class ContextFactory:
-    def __init__(
-        self, inbox: Inbox, publisher: ChildPublisher, leases: LeaseClock, stopping: HandBackRule, numbers: Numbers
-    ) -> None:
-        self._inbox = inbox
-        self._publisher = publisher
-        self._leases = leases
-        self._stopping = stopping
-        self._numbers = numbers
+    _inbox: Inbox
+    _publisher: ChildPublisher
+    _leases: LeaseClock
+    _stopping: HandBackRule
+    _numbers: Numbers
 
     def create(self, attempt: Attempt, handler: Handler) -> Context:
         context = Context(

@@ -193,10 +193,6 @@ class Runtime:
     def drain_ends_at(self) -> float | None:
         return self.shutdown.drain_ends_at
 
-    @drain_ends_at.setter
-    def drain_ends_at(self, value: float | None) -> None:
-        self.shutdown.drain_ends_at = value
-
     def pause(self, paused: bool) -> None:
         self.intake.pause(paused)
 

@@ -480,11 +480,6 @@ class ExtensibleWorker(Worker):
         return self._runtime is not None
 
     @property
-    def has_running_tasks(self) -> bool:
-        runtime = self._runtime
-        return runtime is not None and runtime.protocol.slots.running > 0
-
-    @property
     def is_draining(self) -> bool:
         runtime = self._runtime
         return runtime is not None and runtime.protocol.draining

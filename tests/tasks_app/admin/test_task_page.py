@@ -96,7 +96,7 @@ class TestTimeline:
         run(steps.gather(gather))
         run(steps.fail(raised.value))
         assert "other UUIDs" not in text(operator.get(detail(task(offer.task.task_id))))
-        run(steps.record(f"loose match of gather {digest(['rows'])}", None))  # as stored by earlier releases
+        run(steps._journal.record(f"loose match of gather {digest(['rows'])}", None))  # as stored by earlier releases
         wait(offer, children=True)
 
         workflow = task(offer.task.task_id)
@@ -119,7 +119,7 @@ class TestTimeline:
         run(steps.sleep("cool down", 600))
         run(steps.wait_for(["approved"], 600))
         run(sdk_steps(offer, woken_at=to_datetime(now() + 900 * SECOND)).wait_for(["paid"], 1))
-        run(steps.record(GatherParts("boxes", {}).next_step_name, new_part(child_id, "order", {0: child_id})))
+        run(steps._journal.record(GatherParts("boxes", {}).next_step_name, new_part(child_id, "order", {0: child_id})))
         run(
             steps.gather(
                 Gather(

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from functools import cache
+from functools import cache, partial
 
 from django.apps import apps
 from django.db import Error as DatabaseError
@@ -59,6 +59,16 @@ def reconnecting[T](function: Callable[[], T], repeat: Callable[[], T] | None = 
         must_close = not apps.ready or connection.settings_dict["OPTIONS"].get("pool")
         if initial_connection is None and connection.autocommit and must_close:
             connection.close()
+
+
+def call_anywhere[T](function: Callable[[], T]) -> T:
+    """Call a function that makes queries, also from an event loop or after the connection was lost."""
+    return outside_event_loop(partial(reconnecting, function))
+
+
+def ping() -> None:
+    with connections[entries.database()].cursor() as cursor:
+        cursor.execute("SELECT 1")
 
 
 def needs_migration(error: Exception) -> bool:

@@ -4,7 +4,7 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 from celery import Celery
 from celery.app.control import Control
@@ -13,8 +13,9 @@ from kombu.matcher import match
 
 from orbit_sdk.contrib.celery import unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME
-from orbit_sdk.contrib.celery.connections import outside_event_loop
+from orbit_sdk.contrib.celery.connections import call_anywhere
 from orbit_sdk.contrib.celery.project import require_django
+lazy from orbit_sdk.contrib.celery.storage import inspection, revocations  # They need Django's apps.
 
 Replies = list[dict[str, Any]]
 
@@ -58,10 +59,7 @@ class OrbitControl(Control):
         if command in _REVOKING and (destination or pattern):
             raise unsupported(f"{command}() with a destination or a pattern", "Omit it to reach every worker")
         require_django()
-        from orbit_sdk.contrib.celery.connections import reconnecting  # It needs Django's apps.
-
-        execute = partial(_execute, self.app, command, arguments)
-        answers = outside_event_loop(partial(reconnecting, execute))
+        answers = call_anywhere(partial(_execute, self.app, command, arguments))
         if not reply:
             return None
         replies = []
@@ -80,19 +78,15 @@ class OrbitControl(Control):
 
 
 def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    from orbit_sdk.contrib.celery.storage import inspection  # It needs Django's apps.
-
     if command in _REVOKING:
         answer = _revoke(app, command, arguments)
         return {node.name: {"ok": answer} for node in inspection.nodes()}
     if command not in inspection.QUESTIONS:
-        _refuse(command)
+        raise unsupported(f"the control command {command!r}", _ADVICE.get(command, "Use Orbit's admin site instead"))
     return {node.name: inspection.QUESTIONS[command](node, arguments) for node in inspection.nodes()}
 
 
 def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
-    from orbit_sdk.contrib.celery.storage import revocations  # It needs Django's apps.
-
     terminates = command == "terminate" or arguments.get("terminate")
     # The signal 0 lets a running task finish.
     signal_number = _signal_number(arguments.get("signal") or "TERM") if terminates else 0
@@ -132,7 +126,3 @@ def _signal_number(name_or_number: str | int) -> int:
     if sys.platform == "win32":
         raise unsupported(f"revoke() with the signal {name_or_number} on Windows", "Use SIGTERM or SIGKILL")
     raise unsupported(f"revoke() with the signal {name_or_number}", "Use SIGTERM, SIGKILL or SIGUSR1")
-
-
-def _refuse(command: str) -> NoReturn:
-    raise unsupported(f"the control command {command!r}", _ADVICE.get(command, "Use Orbit's admin site instead"))

@@ -19,6 +19,8 @@ from orbit_sdk.contrib.celery.logfile import LogFile
 from orbit_sdk.contrib.celery.outgoing import workflow_ids
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.checking import require
+lazy from orbit_sdk.contrib.celery.outgoing import beat, sending
+lazy from orbit_sdk.contrib.celery.project import require_django
 
 CONTROL = f"{__name__}:control_for"
 BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django-db' of django-celery-results"
@@ -57,11 +59,7 @@ def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
     def send(members: group, *args: Any, **options: Any) -> Any:
         if not uses_orbit(members.app) or members.app.conf.task_always_eager or _has_generator(members):
             return apply_async(members, *args, **options)
-        from orbit_sdk.contrib.celery.project import require_django
-
         require_django()
-        from orbit_sdk.contrib.celery.outgoing import sending
-
         with sending.batching_members():
             return apply_async(members, *args, **options)
 
@@ -79,11 +77,7 @@ def _has_generator(signature: object) -> bool:
 
 def _prepare_beat(sender: Any, **kwargs: object) -> None:
     if uses_orbit(sender.app) and not sender.app.conf.task_always_eager:
-        from orbit_sdk.contrib.celery.project import require_django
-
         require_django()
-        from orbit_sdk.contrib.celery.outgoing import beat
-
         beat.pause_during_outages(sender.scheduler)
 
 
@@ -91,8 +85,6 @@ def _worker_for(app: Celery) -> str | None:
     """Return the path of Orbit's worker class, or None for another broker."""
     if not uses_orbit(app):
         return None
-    from orbit_sdk.contrib.celery.project import require_django
-
     context = click.get_current_context(silent=True)
     flags = {} if context is None else context.params
     try:

@@ -288,7 +288,7 @@ def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str
     `before_start` is skipped, because it could refuse a task whose result is already known.
     """
     tracer = _tracer(request.task, request.hostname, is_start)
-    with _set(_around, around):
+    with _around.set(around):
         traced = tracer(request.id, request.args, request.kwargs, request.request_dict)
     return (None, None) if traced.info is None else (traced.info.state, traced.info.retval)
 
@@ -317,7 +317,7 @@ def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
         function = task if has_own_call else task.run
         return around(partial(function, *args, **kwargs))
 
-    with replaced(task, run=run), _set(_hidden_methods, hidden):
+    with replaced(task, run=run), _hidden_methods.set(hidden):
         return trace.build_tracer(task.name, task, task.app.loader, hostname, app=task.app)
 
 
@@ -344,7 +344,7 @@ def received_format() -> str:
 # Threads share the wrapped objects, so a wrapper is never removed. A context variable switches it on for one block.
 
 
-def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[None]:
+def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[object]:
     """Route this thread's calls of the backend's methods to the interceptors.
 
     Inside `intercepting(backend, forget=spy)`, `backend.forget(id)` calls `spy(original_forget, id)`.
@@ -356,10 +356,10 @@ def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractConte
                 _wrap_method(backend, name)
                 wrapped.add(name)
     added = {(id(backend), name): interceptor for name, interceptor in interceptors.items()}
-    return _set(_interceptors, _interceptors.get({}) | added)
+    return _interceptors.set(_interceptors.get({}) | added)
 
 
-def intercepting_storage(backend: Backend, store: Interceptor, **others: Interceptor) -> AbstractContextManager[None]:
+def intercepting_storage(backend: Backend, store: Interceptor, **others: Interceptor) -> AbstractContextManager[object]:
     """Work like `intercepting`, and also pass the backend's write of an encoded result through `store`.
 
     A method has only one interceptor at a time. `store` intercepts the private `_store_result`, which `store_result`
@@ -387,7 +387,7 @@ def deferring_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Cal
     """
     _wrap_celery()
     deferred: list[Callable[[], object]] = []
-    with _set(_deferred_errbacks, deferred), intercepting(backend, _call_task_errbacks=send):
+    with _deferred_errbacks.set(deferred), intercepting(backend, _call_task_errbacks=send):
         yield deferred
 
 
@@ -405,15 +405,6 @@ def _wrap_celery() -> None:
 
     Signature.__call__ = call_or_defer
     trace.task_has_custom = lambda task, name: name not in _hidden_methods.get() and has_custom(task, name)
-
-
-@contextmanager
-def _set(variable: ContextVar[Any], value: object) -> Iterator[None]:
-    reset_token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(reset_token)
 
 
 @contextmanager

@@ -74,6 +74,12 @@ class Message:
     def tenant(self) -> str | None:
         return self.properties.get(TENANT)
 
+    def continues(self, request: dict[str, Any]) -> bool:
+        """Return whether this is the retry of the request's task, or a part of its replacement."""
+        nesting = "replaced_task_nesting"  # `Task.replace()` raises this header by one.
+        is_replacement = (self.headers.get(nesting) or 0) > (request.get(nesting) or 0)
+        return is_replacement or self.id == str(request.get("id"))
+
     def eta(self, zone: tzinfo) -> datetime | None:
         text = self.headers.get("eta")
         return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None

@@ -4,7 +4,6 @@ The tables are in the outbox's database. Times are seconds since the epoch, so t
 """
 
 import time
-from typing import TypeVar
 
 from django.apps import apps
 from django.db import models, router
@@ -15,10 +14,9 @@ type OptionalText = models.Field[str | None, str | None]
 type Integer = models.Field[int, int]
 type Seconds = models.Field[float, float]
 type Flag = models.Field[bool, bool]
-M = TypeVar("M", bound=models.Model)
 
 
-class InOutboxDatabase(models.Manager[M]):
+class InOutboxDatabase[M: models.Model](models.Manager[M]):
     """Always uses the outbox's database, so that these rows commit together with its entries."""
 
     def get_queryset(self) -> models.QuerySet[M]:

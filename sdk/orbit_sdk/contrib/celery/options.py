@@ -49,6 +49,10 @@ def submission_options(task: Task) -> TaskOptions:
     return options
 
 
+def has_safe_policy(options: TaskOptions) -> bool:
+    return options.retry is not None and options.retry.mode == RetryMode.SAFE
+
+
 def is_sensitive(task: Task) -> bool:
     """Read only this option, because a mistake in a chain's later task must not keep the first from being sent."""
     for orbit_options in reversed(internals.values_of(task, "orbit")):

@@ -13,11 +13,13 @@ from kombu.transport import virtual
 from orbit_sdk.contract.version import VERSION
 from orbit_sdk.contrib.celery import unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME
-from orbit_sdk.contrib.celery.connections import outside_event_loop
+from orbit_sdk.contrib.celery.connections import call_anywhere
 from orbit_sdk.contrib.celery.internals import ChannelHooks
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.project import celery_app, require_django
 from orbit_sdk.errors import ConfigError
+lazy from orbit_sdk.contrib.celery.outgoing import sending
+lazy from orbit_sdk.contrib.celery.storage import deliveries, revocations
 
 EXCHANGE_TYPES = ("direct", "topic")
 
@@ -27,11 +29,7 @@ class QueueLengths:
 
     def llen(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import connections
-        from orbit_sdk.contrib.celery.storage import deliveries
-
-        count = partial(deliveries.queue_length, queue)
-        return outside_event_loop(partial(connections.reconnecting, count))
+        return call_anywhere(partial(deliveries.queue_length, queue))
 
     def __getattr__(self, name: str) -> NoReturn:
         advice = "Only llen() is answered. Connect to Redis yourself for anything else"
@@ -43,8 +41,6 @@ class Channel(ChannelHooks, virtual.Channel):
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
         require_django()
-        from orbit_sdk.contrib.celery.outgoing import sending
-
         if not {"task", "id"} <= message["headers"].keys():
             _refuse_other_message(exchange, routing_key)
             return
@@ -89,11 +85,7 @@ class Channel(ChannelHooks, virtual.Channel):
 
     def discard_messages(self, queue: str) -> int:
         require_django()
-        from orbit_sdk.contrib.celery import connections
-        from orbit_sdk.contrib.celery.storage import revocations
-
-        purge = partial(revocations.purge, queue)
-        return outside_event_loop(partial(connections.reconnecting, purge))
+        return call_anywhere(partial(revocations.purge, queue))
 
     def queue_delete(self, queue: str, *args: object, **options: object) -> NoReturn:
         raise unsupported(

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
 from types import ModuleType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from orbit_sdk.worker.databases.guard import TASK_WAIT_SECONDS, guard_new_connections, guard_of
 from orbit_sdk.worker.internals.asgiref import use_executor
@@ -25,9 +25,6 @@ from orbit_sdk.worker.internals.django import open_blocks, take_pools
 from orbit_sdk.worker.internals.python import members_of
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
 _thread = threading.local()
@@ -61,13 +58,10 @@ def borrowed_connections() -> Iterator[None]:
     callers_connections = connections.all(initialized_only=True)
     depths = {connection.alias: len(open_blocks(connection)) for connection in callers_connections}
     in_transaction = frozenset(connection.alias for connection in callers_connections if _is_in_transaction(connection))
-    reset_token = _borrowed.set(depths)
-    transactions_token = _borrowed_transactions.set(in_transaction)
     try:
-        yield
+        with _borrowed.set(depths), _borrowed_transactions.set(in_transaction):
+            yield
     finally:
-        _borrowed.reset(reset_token)
-        _borrowed_transactions.reset(transactions_token)
         for connection in connections.all(initialized_only=True):
             with errors_printed(f"resetting the database connection {connection.alias!r}"):
                 _leave_atomic_blocks(connection, depths.get(connection.alias, 0))
@@ -123,7 +117,7 @@ def _is_in_transaction(connection: Any) -> bool:
 class ResettingExecutor(ThreadPoolExecutor):
     """An event loop's default executor. Its threads outlive tasks, and must not keep their connections."""
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         def call() -> T:
             with fresh_connections():
                 return function(*args, **kwargs)

@@ -16,7 +16,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cache, partial
 from importlib import import_module
@@ -90,22 +90,16 @@ def own_statements() -> Iterator[None]:
     if _is_own.get() or any(guard.is_in_transaction for guard in _guards()):
         yield
         return
-    reset_token = _is_own.set(True)
     try:
-        yield
+        with _is_own.set(True):
+            yield
     finally:
-        _is_own.reset(reset_token)
         for guard in _guards():
             guard.end_work()
 
 
-@contextmanager
-def project_statements() -> Iterator[None]:
-    reset_token = _is_own.set(False)
-    try:
-        yield
-    finally:
-        _is_own.reset(reset_token)
+def project_statements() -> AbstractContextManager[object]:
+    return _is_own.set(False)
 
 
 @contextmanager

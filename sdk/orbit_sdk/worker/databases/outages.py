@@ -8,7 +8,7 @@ import sys
 import time
 from contextlib import closing
 
-from orbit_sdk.worker.databases import drivers, guard
+from orbit_sdk.worker.databases import drivers, guard, pools
 
 _POOL_SECONDS = 1.0
 _worked_at: dict[str, float] = {}
@@ -43,9 +43,7 @@ def is_caused_by_outage(error: BaseException, alias: str) -> bool:
 
 
 def _accepts_work(alias: str) -> bool:
-    connection = sys.modules["django.db"].connections.create_connection(alias)
-    options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
-    connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # A pool may just be busy.
+    connection = pools.connection_without_pool(alias)  # A pool may just be busy.
     guard.guard_of(connection)  # This installs the guard, which limits the time for connecting.
     try:
         with (

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from importlib import import_module
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -18,6 +19,13 @@ _users: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # the pool of each of
 
 def pool_of(connection: Any) -> Any:
     return getattr(connection, "pool", None) if connection.settings_dict["OPTIONS"].get("pool") else None
+
+
+def connection_without_pool(alias: str, **default_options: object) -> Any:
+    connection = import_module("django.db").connections.create_connection(alias)
+    options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
+    connection.settings_dict = {**connection.settings_dict, "OPTIONS": default_options | options}
+    return connection
 
 
 def note_user(connection: Any) -> None:

@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import cached_property, partial
 from numbers import Real
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.contract.limits import PROGRESS_MESSAGE_LENGTH_MAX
@@ -51,7 +51,6 @@ from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.waits import NO_DEFAULT, checked_signals
 from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
 
-T = TypeVar("T")
 Progress = tuple[int, str | None]
 
 
@@ -348,7 +347,7 @@ class Context:
             return drive(work, perform)
         return self._coroutine_steps.track(work)
 
-    async def _await_handler(self, handler: Awaitable[T]) -> T:
+    async def _await_handler[T](self, handler: Awaitable[T]) -> T:
         try:
             with self._child_keys.in_handler(), self._cancellation.in_event_loop():
                 result = await (handler if self._steps is None else self._steps.await_handler(handler))
@@ -536,7 +535,7 @@ class AttemptState:
     def convert_step_values(self, values: type[StepValues]) -> None:
         self._context._step_values = values
 
-    def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:
+    def await_handler[T](self, handler: Awaitable[T]) -> Awaitable[T]:
         return self._context._await_handler(handler)
 
     def failure_of(self, error: BaseException) -> BaseException:

@@ -36,13 +36,10 @@ def execute(
 
 
 def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
-    writer.set(context._write_log)
-    attempt_scope.begin(context.fencing_token, context.task.origin)
-    slot_waits.begin(context.task.handler, context.log.warning)
+    _begin(handler, context)
     _finisher.set(finisher)
     if context._steps is not None:
         context._steps.enter_handler()
-    context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
@@ -59,11 +56,8 @@ def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
 async def execute_coroutine(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
-    writer.set(context._write_log)
-    attempt_scope.begin(context.fencing_token, context.task.origin)
-    slot_waits.begin(context.task.handler, context.log.warning)
+    _begin(handler, context)
     finisher = _Finisher(context, with_traceback, on_outcome)
-    context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
@@ -78,6 +72,13 @@ async def execute_coroutine(
                 report = finisher.conclude_error(error)
         set_outcome(span, report.outcome)
         return report
+
+
+def _begin(handler: Handler, context: Context) -> None:
+    writer.set(context._write_log)
+    attempt_scope.begin(context.fencing_token, context.task.origin)
+    slot_waits.begin(context.task.handler, context.log.warning)
+    context.task.sensitive |= handler.sensitive
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.internals.asgiref import is_called_from_a_loop, using_loop
@@ -26,8 +26,7 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.running.thread_calls import TrackingExecutor
 
-T = TypeVar("T")
-Call = Callable[[], Coroutine[Any, Any, T]]
+type Call[T] = Callable[[], Coroutine[Any, Any, T]]
 
 BLOCKING_SECONDS = 1.0  # in one attempt or in consecutive ones
 WAIT_SECONDS_MAX = 10.0  # for a blocked loop, before an attempt starts in a new one
@@ -77,13 +76,13 @@ class _LastingLoop:
         self._inherited += [self._loop, self._owners]  # Finalizing them would run the parent's cleanup code.
         self._reset()
 
-    def run(self, call: Call[T], task: OfferedTask) -> T:
+    def run[T](self, call: Call[T], task: OfferedTask) -> T:
         loop = self._enter(task)
         if loop is None:
             return asyncio.run(call())
         return asyncio.run_coroutine_threadsafe(self._await(call, task.handler), loop).result()
 
-    def run_with_django(self, call: Call[T], task: OfferedTask) -> T:
+    def run_with_django[T](self, call: Call[T], task: OfferedTask) -> T:
         """Like `run`, but `sync_to_async` uses this thread, and so its database connections."""
         sync = import_module("asgiref.sync")
         loop = None if is_called_from_a_loop() else self._enter(task)  # An async test has its own loop.
@@ -152,7 +151,7 @@ class _LastingLoop:
 
     # -- In the loop
 
-    async def _await(self, call: Call[T], name: str) -> T:
+    async def _await[T](self, call: Call[T], name: str) -> T:
         run = _Run(name)
         history = self._histories[name]
         self._runs.add(run)

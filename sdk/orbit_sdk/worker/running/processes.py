@@ -121,12 +121,12 @@ def is_spawned_child() -> bool:
     return is_importing_main_module()
 
 
-def serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
+def serve(pipe: Connection, credentials: Credentials, routine: Routine, index: int) -> bool:
     """Run jobs until asked to exit. Return False if the child is being replaced, and True if the worker stops."""
     inherit_json_output()
     _separate_from_worker(pipe)
     with guarded_forks(in_main_thread=True):
-        runner = _JobRunner(pipe, credentials, routine or Routine())
+        runner = _JobRunner(pipe, credentials, routine)
         runner.run(index)
     return not runner.is_replaced
 

@@ -9,13 +9,10 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from orbit_sdk.worker.databases.django_connections import ResettingExecutor
 from orbit_sdk.worker.handling.context import Context
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _running_calls: ContextVar[set[Future[Any]] | None] = ContextVar("orbit_thread_calls", default=None)
 
@@ -24,11 +21,10 @@ _running_calls: ContextVar[set[Future[Any]] | None] = ContextVar("orbit_thread_c
 async def awaiting_thread_calls(context: Context) -> AsyncIterator[None]:
     excludes_others = context.task.exclusive or context.task.sequence_key is not None
     calls: set[Future[Any]] = set()
-    reset_token = _running_calls.set(calls if excludes_others else None)
     try:
-        yield
+        with _running_calls.set(calls if excludes_others else None):
+            yield
     finally:
-        _running_calls.reset(reset_token)
         while context.cancelled and (unfinished := calls.copy()):
             # A lost lease cancels the coroutine once more. The calls' own errors have no one left to receive them.
             with suppress(asyncio.CancelledError):
@@ -38,7 +34,7 @@ async def awaiting_thread_calls(context: Context) -> AsyncIterator[None]:
 class TrackingExecutor(ResettingExecutor):
     """The event loops' default executor, which notes the attempt that makes each call."""
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future = super().submit(function, *args, **kwargs)
         calls = _running_calls.get()
         if calls is not None:

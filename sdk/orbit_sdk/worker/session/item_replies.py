@@ -1,9 +1,11 @@
 """Applies what the server says of each attempt: in its replies to batches, and in `welcome` after a reconnect."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from orbit_sdk.contract import server_frames as frames
+from orbit_sdk.contract.limits import ERROR_MESSAGE_LENGTH_MAX
 from orbit_sdk.contract.server_frames import HeldAttempt
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.worker.outcomes import Fail, Report
@@ -15,29 +17,17 @@ from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import LateWork, Outgoing, finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
 
-_MESSAGE_LENGTH_MAX = 4096  # The server's limit.
 
-
+@dataclass(eq=False)
 class ItemReplies:
-    def __init__(
-        self,
-        host: Host,
-        control: HandlerControl,
-        slots: Slots,
-        leases: LeaseClock,
-        offers: Offers,
-        outgoing: Outgoing,
-        late: LateWork,
-        numbers: Numbers,
-    ) -> None:
-        self._host = host
-        self._control = control
-        self._slots = slots
-        self._leases = leases
-        self._offers = offers
-        self._outgoing = outgoing
-        self._late = late
-        self._numbers = numbers
+    _host: Host
+    _control: HandlerControl
+    _slots: Slots
+    _leases: LeaseClock
+    _offers: Offers
+    _outgoing: Outgoing
+    _late: LateWork
+    _numbers: Numbers
 
     def receive(self, request: Request, message: frames.ItemsReply, now: float) -> None:
         items = message.items
@@ -108,8 +98,8 @@ class ItemReplies:
             self._on_started(successor, item.next, sent_at, now)
         if isinstance(item, frames.CommittedItem):
             self._slots.remove(attempt)
-            event = result_event(attempt, item.state, now)
-            self._host.log_event(event.name, **event.fields)
+            event, fields = result_event(attempt, item.state, now)
+            self._host.log_event(event, **fields)
             if self._offers.reserve is not None:
                 self._offers.reserve.task_finished(now, reply_seconds=now - sent_at)
         elif isinstance(item, frames.LostItem):
@@ -139,7 +129,7 @@ class ItemReplies:
         code, reason = item.code, item.message
         self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
         attempt.report_rejected = True
-        message = f"the report was refused: {code}: {reason}"[:_MESSAGE_LENGTH_MAX]
+        message = f"the report was refused: {code}: {reason}"[:ERROR_MESSAGE_LENGTH_MAX]
         attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
         self._outgoing.finishes.append(attempt)
 

@@ -147,17 +147,15 @@ class LateWork:
         return self.are_results_accepted and bool(self.finishes or self.steps)
 
 
+@dataclass(eq=False)
 class Renewals:
-    def __init__(
-        self, slots: Slots, leases: LeaseClock, late: LateWork, outgoing: Outgoing, requests: Requests
-    ) -> None:
-        self._slots = slots
-        self._leases = leases
-        self._late = late
-        self._outgoing = outgoing
-        self._requests = requests
-        self.next_scan_at = 0.0
-        self._next_progress_at = 0.0
+    _slots: Slots
+    _leases: LeaseClock
+    _late: LateWork
+    _outgoing: Outgoing
+    _requests: Requests
+    next_scan_at: float = 0.0
+    _next_progress_at: float = 0.0
 
     def lease_frames(self, now: float) -> list[str]:
         if now < self.next_scan_at:

@@ -21,14 +21,12 @@ from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Report, lost
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
-from orbit_sdk.worker.session.handler_control import HandlerControl
-from orbit_sdk.worker.session.handler_control import Host as Host
+from orbit_sdk.worker.session.handler_control import HandlerControl, Host
 from orbit_sdk.worker.session.inquiries import Inquiries
 from orbit_sdk.worker.session.item_replies import ItemReplies, Resumption
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, members_of, read_frame
 from orbit_sdk.worker.session.offers import Offers, Reserve
-from orbit_sdk.worker.session.outgoing import PROGRESS_SECONDS as PROGRESS_SECONDS
 from orbit_sdk.worker.session.outgoing import LateWork, Outgoing, Renewals, finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from orbit_sdk.worker.handling.handlers import RunIn
 from orbit_sdk.worker.receiving import OBSERVERS_BLOCKED, ActiveAttempts, Intake
@@ -13,23 +14,15 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.draining import Shutdown
 
 
+@dataclass(eq=False)
 class BlockageMonitor:
-    def __init__(
-        self,
-        protocol: WorkerProtocol,
-        attempts: ActiveAttempts,
-        runners: Runners,
-        intake: Intake,
-        shutdown: Shutdown,
-        log_event: Callable[..., None],
-    ) -> None:
-        self._protocol = protocol
-        self._attempts = attempts
-        self._runners = runners
-        self._intake = intake
-        self._shutdown = shutdown
-        self._log_event = log_event
-        self._awake_at = elapsed()
+    _protocol: WorkerProtocol
+    _attempts: ActiveAttempts
+    _runners: Runners
+    _intake: Intake
+    _shutdown: Shutdown
+    _log_event: Callable[..., None]
+    _awake_at: float = field(default_factory=elapsed)
 
     def check(self, now: float) -> None:
         self._check_observers(now)

@@ -9,8 +9,7 @@ Work counts as undoing if the task's code has noticed the cancel:
 
 import asyncio
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -47,17 +46,12 @@ class Cancellation:
         if self.has_refused and not self.has_undone:
             raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
-    @contextmanager
-    def in_event_loop(self) -> Iterator[None]:
+    def in_event_loop(self) -> AbstractContextManager[object]:
         loop = asyncio.get_running_loop()
         factory = loop.get_task_factory()
         if not isinstance(factory, _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory))
-        reset_token = _of_coroutine.set(self)
-        try:
-            yield
-        finally:
-            _of_coroutine.reset(reset_token)
+        return _of_coroutine.set(self)
 
     def _is_caller_undoing(self) -> bool:
         return self.is_requested and (_undoing.get() is self or _comes_from_cancel(sys.exception()))
@@ -86,14 +80,9 @@ class CancelCheck:
         if self.is_undo:
             self.cancellation.has_undone = True
 
-    @contextmanager
-    def inherited(self) -> Iterator[None]:
+    def inherited(self) -> AbstractContextManager[object]:
         """Make the block's code undo if this operation does. What it notices does not outlast the block."""
-        reset_token = _undoing.set(self.cancellation if self.is_undo else None)
-        try:
-            yield
-        finally:
-            _undoing.reset(reset_token)
+        return _undoing.set(self.cancellation if self.is_undo else None)
 
     def scope(self, step: str | None) -> str | None:
         """Return the scope of the operation's children.

@@ -6,7 +6,7 @@ atomic step that has already taken effect.
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from orbit_sdk.contract.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
@@ -14,8 +14,6 @@ from orbit_sdk.encoding.values import marked
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.work import Work
-
-T = TypeVar("T")
 
 STEP_CHANGED = "STEP_CHANGED"
 _LIMIT = "STEP_LIMIT"
@@ -70,7 +68,7 @@ class Journal:
             raise kind_changed(name)
         return self.done[name]
 
-    def read(self, name: str, decode_record: Callable[[object], T]) -> T:
+    def read[T](self, name: str, decode_record: Callable[[object], T]) -> T:
         if self._is_marked_as_result(name):
             raise kind_changed(name)
         try:

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple, TypeGuard, TypeVar
+from typing import Any, NamedTuple, TypeGuard
 
 from orbit_sdk.contract.limits import SIGNAL_PREFIX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
@@ -48,7 +48,6 @@ from orbit_sdk.worker.workflows.step_values import invalid_result
 from orbit_sdk.worker.workflows.waits import SignalWaits, Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
-T = TypeVar("T")
 Store = Callable[[object], object]
 _REFUSALS_MAX = 10  # how often a step may be refused after a cancel
 
@@ -112,7 +111,7 @@ class Steps:
     def enter_handler(self) -> None:
         self._handler_thread = threading.get_ident()
 
-    async def await_handler(self, handler: Awaitable[T]) -> T:
+    async def await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler. If a branch cancels it to hand the task back, raise the hand-back instead."""
         self._handler_task = current_task()
         try:
@@ -352,20 +351,13 @@ class Steps:
             raise snooze
 
     def _call(self, name: str, call: _StepCall) -> Work:
-        reset_token = _current_step.set((self, name))
-        try:
-            with call.check.inherited(), workflow_calls.in_step(name):
-                return (yield call.function)
-        finally:
-            _current_step.reset(reset_token)
+        with _current_step.set((self, name)), call.check.inherited(), workflow_calls.in_step(name):
+            return (yield call.function)
 
     def _run_once_step(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
         # Once steps run one at a time, even in branches, because Orbit can ask about only one open step.
-        function = call.function.function
-        if not callable(function):  # Once the step is open, any error makes the task UNKNOWN.
-            raise TypeError(f"step {name!r} needs a function, not {type(function).__name__}: do not call it yourself")
         finished: Future[None] = Future()
         with self._lock:
             previous_finished = self._once_finished
@@ -394,9 +386,9 @@ class Steps:
         if call.check.refuses:  # The answer to the report has told of a cancel.
             yield self._report(name, "UNDONE", None)
             self.admit(call.check)
-        reset_token = _inside_once.set(self)
         try:
-            result = yield from self._call(name, call)
+            with _inside_once.set(self):
+                result = yield from self._call(name, call)
         except refused:
             yield self._report(name, "UNDONE", None)
             raise
@@ -408,8 +400,6 @@ class Steps:
                 yield self._report(name, "UNDONE", None)
                 raise
             raise Unknown(f"step {name!r} raised {type(error).__name__}: {error}", step=name) from error
-        finally:
-            _inside_once.reset(reset_token)
         try:
             return (yield from self._journal.record_result(name, store(result)))
         except (InvalidJson, Fail) as error:
@@ -483,9 +473,6 @@ class Steps:
 
     def suspended_until(self, until: datetime) -> Suspended:
         return self._waits.suspended(until=until)
-
-    def record(self, name: str, result: Any) -> Work:
-        return self._journal.record(name, result)
 
 
 def _is_suspension(error: BaseException | None) -> TypeGuard[BaseException]:

@@ -15,7 +15,7 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, InternalError, OperationalError, connections
 
 from orbit_sdk.contrib.celery import internals
-from orbit_sdk.contrib.celery.connections import needs_migration, reconnecting
+from orbit_sdk.contrib.celery.connections import needs_migration, ping, reconnecting
 from orbit_sdk.contrib.django.outbox import entries
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -33,11 +33,8 @@ def pause_during_outages(scheduler: Scheduler) -> None:
 
 def _tick_when_available(tick: Callable[[], object]) -> object:
     _wait_for_database()
-    reset_token = _is_ticking.set(True)
-    try:
+    with _is_ticking.set(True):
         return tick()
-    finally:
-        _is_ticking.reset(reset_token)
 
 
 def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
@@ -64,14 +61,9 @@ def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
 def _wait_for_database() -> None:
     while True:
         try:
-            return reconnecting(_ping)
+            return reconnecting(ping)
         except _OUTAGES as error:
             _pause(error)
-
-
-def _ping() -> None:
-    with connections[entries.database()].cursor() as cursor:
-        cursor.execute("SELECT 1")
 
 
 def _pause(error: Exception) -> None:

@@ -3,8 +3,7 @@
 Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`.
 """
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
@@ -61,14 +60,9 @@ def masking_errors_of(message: Message) -> AbstractContextManager[None]:
     return masking_errors([own_arguments, signature_arguments], when=True)
 
 
-@contextmanager
-def passing_on(request: dict[str, Any]) -> Iterator[None]:
+def passing_on(request: dict[str, Any]) -> AbstractContextManager[object]:
     """Give the request's secrecy to the retries and replacements that the block sends."""
-    reset_token = _running.set(request)
-    try:
-        yield
-    finally:
-        _running.reset(reset_token)
+    return _running.set(request)
 
 
 def _body_of(message: Message) -> list[Any]:
@@ -82,10 +76,7 @@ def _body_of(message: Message) -> list[Any]:
 def _continued_request(message: Message) -> dict[str, Any]:
     """Return the running task's request if the message is its retry or a part of its replacement, or else {}."""
     request = _running.get({})
-    # `Task.replace()` raises this header by one.
-    nesting = "replaced_task_nesting"
-    is_replacement = (message.headers.get(nesting) or 0) > (request.get(nesting) or 0)
-    return request if is_replacement or str(request.get("id")) == message.id else {}
+    return request if message.continues(request) else {}
 
 
 def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:

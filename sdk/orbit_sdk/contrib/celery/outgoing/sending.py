@@ -4,7 +4,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -16,7 +16,7 @@ from django.db import connections, transaction
 
 from orbit_sdk.contract.idempotency_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.contrib.celery import tenants, unsupported
-from orbit_sdk.contrib.celery.connections import outside_event_loop, reconnecting
+from orbit_sdk.contrib.celery.connections import call_anywhere, outside_event_loop
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
@@ -108,7 +108,7 @@ def send(message: Message, queue: str) -> None:
     """Write the message in the current transaction, if there is one. Raises ConfigError."""
     scope = tenants.current_scope()  # The project may keep its active tenant in this thread.
     prepare = partial(_prepare, tenants.marked(message, scope), queue, scope, workflow_ids.key_of(message))
-    outgoing = outside_event_loop(partial(reconnecting, prepare))
+    outgoing = call_anywhere(prepare)
     defer = _defer.get()
     is_deferred = defer(outgoing)
     if is_deferred:
@@ -120,11 +120,9 @@ def send(message: Message, queue: str) -> None:
             _write_with_retries([outgoing])
 
 
-@contextmanager
-def intercepted_by(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
+def intercepted_by(defer: Callable[[Outgoing], bool]) -> AbstractContextManager[object]:
     """Offer each message that the block sends to `defer`. If that returns True, the caller must `write` it later."""
-    with _defer.set(defer):
-        yield
+    return _defer.set(defer)
 
 
 @contextmanager
@@ -202,13 +200,16 @@ def _insert_many(messages: Sequence[Outgoing]) -> None:
 def _delivery_for(outgoing: Outgoing) -> Delivery:
     # No attempt runs for a call that joins a task, so its delivery is checked at once.
     may_join = outgoing.task.unique_key is not None
+    previous, tenant = _continued.get(), outgoing.message.tenant
+    if not tenant and previous is not None and previous.tenant is None:
+        tenant = None  # The steps of a canvas whose tenant is unknown stay unknown.
     return Delivery(
         reference=reference_of(outgoing.key),
         id_digest=reference_of(outgoing.message.id),
         queue=outgoing.task.queue,
         message=json.dumps(outgoing.task.payload) if outgoing.needs_copy else None,
-        origin_at=_origin_time(),
-        tenant=_tenant_for(outgoing.message.tenant),
+        origin_at=time.time() if previous is None else previous.origin_at,
+        tenant=tenant,
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
@@ -249,25 +250,9 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
     return tenants.within_tenant(submission, message, app)
 
 
-@contextmanager
-def continuing(delivery: Delivery) -> Iterator[None]:
+def continuing(delivery: Delivery) -> AbstractContextManager[object]:
     """Make the messages that the block writes belong to the canvas of `delivery`.
 
     They get its `origin_at`, because an expired revocation still applies to a canvas that was sent before its expiry.
     """
-    reset_token = _continued.set(delivery)
-    try:
-        yield
-    finally:
-        _continued.reset(reset_token)
-
-
-def _tenant_for(tenant: str | None) -> str | None:
-    """The steps of a canvas whose tenant is unknown stay unknown."""
-    delivery = _continued.get()
-    return None if not tenant and delivery is not None and delivery.tenant is None else tenant
-
-
-def _origin_time() -> float:
-    delivery = _continued.get()
-    return time.time() if delivery is None else delivery.origin_at
+    return _continued.set(delivery)

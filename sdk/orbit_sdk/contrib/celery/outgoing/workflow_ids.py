@@ -54,11 +54,8 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
         if key is None:
             return send_task(app, name, args, kwargs, *more, **options)
         task_id = _id_of(key)
-        reset_token = _sending.set((task_id, f"{task_id}:{key}"))  # The prefix lets a search by the ID find the key.
-        try:
+        with _sending.set((task_id, f"{task_id}:{key}")):  # The prefix lets a search by the ID find the key.
             return send_task(app, name, args, kwargs, *more, **{**options, "task_id": task_id})
-        finally:
-            _sending.reset(reset_token)
 
     return send
 
@@ -74,14 +71,11 @@ def _sending_repeatably(apply_async: Callable[..., Any]) -> Callable[..., Any]:
         is_outermost = workflow_calls.is_in_workflow() and _canvas.get() is None
         if not is_outermost or not uses_orbit(canvas.app) or canvas.app.conf.task_always_eager:
             return apply_async(canvas, args, kwargs, *more, **options)
-        reset_token = _canvas.set(reference_of(ascii(_content([canvas, args, kwargs, options.get("task_id")]))))
-        try:
+        with _canvas.set(reference_of(ascii(_content([canvas, args, kwargs, options.get("task_id")])))):
             if not (more or options.get("task_id") or canvas.options.get("task_id")):
                 options["task_id"] = _next_id(canvas)
             with _all_or_nothing():
                 return apply_async(canvas, args, kwargs, *more, **options)
-        finally:
-            _canvas.reset(reset_token)
 
     return send
 

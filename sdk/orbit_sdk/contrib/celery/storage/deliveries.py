@@ -139,7 +139,7 @@ def _update_row(transition: Transition, delivery: Delivery, fields: Mapping[str,
     # synchronizer, and each would report the loss.
     if transition is Transition.ABANDON:
         as_read["worker"] = delivery.worker
-    return statements.update(Delivery, fields, where=as_read)
+    return statements.update(fields, where=as_read)
 
 
 def _update_allowed(transition: Transition, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
@@ -156,7 +156,7 @@ def _check(transition: Transition, delivery: Delivery, fields: Mapping[str, obje
 @contextmanager
 def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
     """Yield the attempt's delivery, locked in a transaction. Create a missing row. Raises Fail."""
-    if statements.find(Delivery, reference) is None:
+    if not statements.exists(reference):
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
     with read_committed():

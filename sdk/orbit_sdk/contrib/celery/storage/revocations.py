@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Collection, Mapping
 from functools import partial
+from itertools import batched
 from typing import Any
 
 from celery import Celery, states
@@ -48,11 +49,11 @@ def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
     ordered = sorted(set(celery_ids), key=reference_of)
     with read_committed():
         entries.begin_writing(alias)
-        for start in range(0, len(ordered), CANCELS_MAX):
-            _revoke_part(app, ordered[start : start + CANCELS_MAX], signal, alias)
+        for part in batched(ordered, CANCELS_MAX, strict=False):
+            _revoke_part(app, part, signal, alias)
 
 
-def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) -> None:
+def _revoke_part(app: Celery, celery_ids: Collection[str], signal: int, alias: str) -> None:
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     _record(by_digest, signal)
     with_these_ids = tenants.visible(Delivery.objects.filter(id_digest__in=by_digest)).only(
@@ -153,7 +154,7 @@ def purge(queue: str) -> int:
         return purged
 
     references = list(waiting.values_list("pk", flat=True))
-    parts = (references[start : start + CANCELS_MAX] for start in range(0, len(references), CANCELS_MAX))
+    parts = batched(references, CANCELS_MAX, strict=False)
     return sum(len(statements.change_many(part, purge_locked, only_waiting=True)) for part in parts)
 
 
@@ -169,8 +170,7 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
     payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=True)
-    for start in range(0, len(unfinished), CANCELS_MAX):  # Any number of calls can share an ID.
-        batch = unfinished[start : start + CANCELS_MAX]
+    for batch in batched(unfinished, CANCELS_MAX, strict=False):  # Any number of calls can share an ID.
         found = controls.find_entries([delivery.reference for delivery in batch])
         part = [_target_of(delivery, found.get(delivery.reference)) for delivery in batch]
         entry_by_target = {target: found[target] for target in part if target in found}

@@ -18,50 +18,41 @@ from orbit_sdk.contrib.celery.models import Delivery, Revocation
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.batches import Statement
 
-_COLUMNS = ", ".join(f"{Delivery._meta.db_table}.{field.attname}" for field in Delivery._meta.fields)
+_TABLE = Delivery._meta.db_table
+_NAMES = [field.attname for field in Delivery._meta.fields]
+_COLUMNS = ", ".join(f"{_TABLE}.{name}" for name in _NAMES)
 
 # Changes the locked rows of one part inside its transaction, and returns the rows to report to the caller.
 Action = Callable[[list[Delivery]], list[Delivery]]
 
 
 def insert(deliveries: Sequence[Delivery]) -> None:
-    with connections[entries.database()].cursor() as cursor:
-        cursor.execute(*insert_statement(deliveries))
+    _execute(*insert_statement(deliveries))
 
 
 def insert_statement(deliveries: Sequence[Delivery]) -> Statement:
-    connection = connections[entries.database()]
-    names = _columns(Delivery)
-    columns = ", ".join(map(connection.ops.quote_name, names))
-    row = f"({', '.join(['%s'] * len(names))})"
+    columns = ", ".join(map(connections[entries.database()].ops.quote_name, _NAMES))
+    row = f"({', '.join(['%s'] * len(_NAMES))})"
     rows = ", ".join([row] * len(deliveries))
-    values = [_plain(getattr(delivery, name)) for delivery in deliveries for name in names]
-    return Statement(f"INSERT INTO {Delivery._meta.db_table} ({columns}) VALUES {rows}", values)
+    values = [_plain(getattr(delivery, name)) for delivery in deliveries for name in _NAMES]
+    return Statement(f"INSERT INTO {_TABLE} ({columns}) VALUES {rows}", values)
 
 
-def find[M: models.Model](model: type[M], key: str) -> M | None:
-    """On MySQL, the row's boolean fields are 0 and 1."""
-    connection = connections[entries.database()]
-    columns = ", ".join(map(connection.ops.quote_name, _columns(model)))
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT {columns} FROM {model._meta.db_table} WHERE {model._meta.pk.name} = %s", [key])
-        values = cursor.fetchone()
-    return None if values is None else model(*values)
+def exists(reference: str) -> bool:
+    return bool(_execute(f"SELECT 1 FROM {_TABLE} WHERE reference = %s", [reference]))
 
 
-def update(model: type[models.Model], fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
+def update(fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
     """Return whether any row matched `where`."""
     connection = connections[entries.database()]
     with connection.cursor() as cursor:
-        cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))
+        cursor.execute(_update_sql(connection, fields, where), _values(fields, where))
         return bool(cursor.rowcount)
 
 
-def delete(model: type[models.Model], keys: Collection[str]) -> None:
+def delete(references: Collection[str]) -> None:
     """The ORM would add a transaction, and read every row if the project has a receiver for all deletions."""
-    table, placeholders = model._meta.db_table, ", ".join(["%s"] * len(keys))
-    with connections[entries.database()].cursor() as cursor:
-        cursor.execute(f"DELETE FROM {table} WHERE {model._meta.pk.name} IN ({placeholders})", list(keys))
+    _execute(f"DELETE FROM {_TABLE} {_where(references)}", list(references))
 
 
 def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
@@ -69,23 +60,23 @@ def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
 
     The same read sets `may_be_revoked`, which saves the attempt a query.
     """
-    connection, table = connections[entries.database()], Delivery._meta.db_table
+    connection = connections[entries.database()]
     is_revoked = " OR ".join(
-        f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.{column} = {table}.id_digest)"
+        f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.{column} = {_TABLE}.id_digest)"
         for column in ("id_digest", "subject")
     )
-    columns = ", ".join([*map(connection.ops.quote_name, _columns(Delivery)), is_revoked])
+    columns = f"{_COLUMNS}, {is_revoked}"
     can_return = connection.vendor == "postgresql"
     with connection.cursor() as cursor:
         if can_return:
-            sql = f"{_update_sql(connection, Delivery, fields, where)} RETURNING {columns}"
+            sql = f"{_update_sql(connection, fields, where)} RETURNING {columns}"
             cursor.execute(sql, _values(fields, where))
         else:
-            cursor.execute(f"SELECT {columns} FROM {table} WHERE {_pairs(connection, where, ' AND ')}", _values(where))
+            cursor.execute(f"SELECT {columns} FROM {_TABLE} WHERE {_pairs(connection, where, ' AND ')}", _values(where))
         row = cursor.fetchone()
     if row is None:
         return None
-    if not can_return and not update(Delivery, fields, where=where):  # The row has changed since it was read.
+    if not can_return and not update(fields, where=where):  # The row has changed since it was read.
         return None
     *column_values, may_be_revoked = row
     delivery = Delivery(*column_values)
@@ -93,11 +84,9 @@ def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
     return delivery
 
 
-def _update_sql(
-    connection: BaseDatabaseWrapper, model: type[models.Model], fields: Iterable[str], where: Iterable[str]
-) -> str:
+def _update_sql(connection: BaseDatabaseWrapper, fields: Iterable[str], where: Iterable[str]) -> str:
     changes, conditions = _pairs(connection, fields, ", "), _pairs(connection, where, " AND ")
-    return f"UPDATE {model._meta.db_table} SET {changes} WHERE {conditions}"
+    return f"UPDATE {_TABLE} SET {changes} WHERE {conditions}"
 
 
 def _pairs(connection: BaseDatabaseWrapper, names: Iterable[str], separator: str) -> str:
@@ -106,10 +95,6 @@ def _pairs(connection: BaseDatabaseWrapper, names: Iterable[str], separator: str
 
 def _values(*groups: Mapping[str, object]) -> list[Any]:
     return [_plain(value) for group in groups for value in group.values()]
-
-
-def _columns(model: type[models.Model]) -> list[str]:
-    return [field.attname for field in model._meta.fields]
 
 
 def _plain(value: object) -> Any:
@@ -172,8 +157,8 @@ def _read(references: Collection[str], clauses: str) -> list[Delivery]:
 def _table() -> str:
     """Return the table's name. On MySQL, force the primary key, so that no further rows are locked."""
     if connections[entries.database()].vendor == "mysql":
-        return f"{Delivery._meta.db_table} FORCE INDEX (PRIMARY)"
-    return Delivery._meta.db_table
+        return f"{_TABLE} FORCE INDEX (PRIMARY)"
+    return _TABLE
 
 
 def _where(references: Collection[str]) -> str:

@@ -5,8 +5,8 @@ if it is unchanged, and only the process that succeeds continues.
 """
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from celery import Task
@@ -41,19 +41,15 @@ class Commit:
 
     def write(self) -> bool:
         """Return False, and write nothing, if the delivery has changed. After an error, this can be called again."""
-        connection = connections[entries.database()]
         with own_statements(), nullcontext() if self._is_one_statement else read_committed():
             if not deliveries.end(self.delivery, self.conclusion):
                 return False
             with (
                 internals.deferring_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
-                # A result backend that calls `close_old_connections()` would undo this transaction on every try.
-                internals.replaced(connection, close=lambda: None),
+                protecting_transaction(),
                 sending.continuing(self.delivery),
             ):
                 self._tell_celery()
-            # Celery catches some database errors. This raises if one of them has broken the transaction.
-            connection.validate_no_broken_transaction()
         return True
 
     def call_errbacks(self) -> None:
@@ -92,6 +88,16 @@ class Commit:
         is_ignored = request.task.ignore_result and internals.ignores_result(request)
         has_no_result = is_ignored or isinstance(request.task.backend, DisabledBackend)
         return has_no_result and not request.request_dict.get("chord")
+
+
+@contextmanager
+def protecting_transaction() -> Iterator[None]:
+    """Keep Celery's code in the block from undoing the open transaction unnoticed."""
+    connection = connections[entries.database()]
+    # A result backend that calls `close_old_connections()` would undo the transaction on every try.
+    with internals.replaced(connection, close=lambda: None):
+        yield
+    connection.validate_no_broken_transaction()  # Celery catches some database errors.
 
 
 def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object) -> None:

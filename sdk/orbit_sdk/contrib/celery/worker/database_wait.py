@@ -8,19 +8,17 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import TypeVar
 
 from celery import Celery, platforms
 from django.db import Error as DatabaseError
-from django.db import connections
 
 from orbit_sdk.contract.driver_errors import refuses_login
 from orbit_sdk.contract.stop_signals import stop_signals
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.databases.pools import connection_without_pool
 
 _log = logging.getLogger("orbit_sdk.celery")
-T = TypeVar("T")
 STEP_SECONDS = 2
 PAUSE_SECONDS_MAX = 30
 CONNECT_SECONDS = 10
@@ -48,7 +46,7 @@ class DatabaseWait:
         except DatabaseError as error:
             _log.warning("Not waiting for the database: %s", str(error).strip())
 
-    def retrying(self, step: Callable[[], T], pidfile: str | None = None) -> T:
+    def retrying[T](self, step: Callable[[], T], pidfile: str | None = None) -> T:
         """Repeat `step` while a database is down. The `pidfile` exists meanwhile, for `celery multi stop`."""
         with ExitStack() as stack:
             while True:
@@ -84,10 +82,8 @@ def _is_down(error: Exception) -> bool:
 
 def _connect() -> None:
     """Bypass any pool, which would hide why the connection fails."""
-    probe = connections.create_connection(entries.database())
+    probe = connection_without_pool(entries.database(), connect_timeout=CONNECT_SECONDS)
     if probe.vendor in ("postgresql", "mysql"):
-        options = {name: value for name, value in probe.settings_dict["OPTIONS"].items() if name != "pool"}
-        probe.settings_dict = {**probe.settings_dict, "OPTIONS": {"connect_timeout": CONNECT_SECONDS, **options}}
         with _exiting_on_signals(), closing(probe):
             probe.ensure_connection()
 

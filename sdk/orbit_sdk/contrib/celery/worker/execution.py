@@ -21,7 +21,7 @@ from kombu.exceptions import EncodeError
 from orbit_sdk.contrib.celery import internals, tenants
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, DeliveryState
-from orbit_sdk.contrib.celery.options import CHORD_UNLOCK
+from orbit_sdk.contrib.celery.options import CHORD_UNLOCK, has_safe_policy
 from orbit_sdk.contrib.celery.outgoing import sending
 from orbit_sdk.contrib.celery.storage import deliveries, revocations
 from orbit_sdk.contrib.celery.storage.deliveries import Conclusion
@@ -35,7 +35,6 @@ from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.errors import OrbitError, PermissionDenied
-from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, wait_after_error
 from orbit_sdk.tasks.execution import HandlerFunction, reconciler
@@ -329,7 +328,7 @@ class Run(Trace):
     @property
     def _retries_failures(self) -> bool:
         """Whether Orbit retries an error. `acks_late` and `atomic` repeat a task only after a crash."""
-        return self._options.retry is not None and self._options.retry.mode == RetryMode.SAFE
+        return has_safe_policy(self._options)
 
     def _has_attempts_left(self) -> bool:
         ctx = self._ctx

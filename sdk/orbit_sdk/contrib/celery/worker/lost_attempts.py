@@ -15,18 +15,17 @@ from datetime import UTC, datetime, timedelta
 from celery import Celery, Task
 from celery.exceptions import TimeLimitExceeded
 from django.db import Error as DatabaseError
-from django.db import connections
 
+from orbit_sdk.contrib.celery.connections import ping
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
-from orbit_sdk.contrib.celery.options import submission_options
+from orbit_sdk.contrib.celery.options import has_safe_policy, submission_options
 from orbit_sdk.contrib.celery.storage import deliveries, revocations, stages
 from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.celery.worker import requests
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.text_forms import format_instant
-from orbit_sdk.states import RetryMode
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.atomic import postponed
 from orbit_sdk.worker.handling.context import Context
@@ -40,8 +39,7 @@ PROBE_SECONDS = 1.0
 
 def is_plain(task: Task) -> bool:
     options = submission_options(task)
-    is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
-    return not (is_safe or options.atomic or options.reconcile)
+    return not (has_safe_policy(options) or options.atomic or options.reconcile)
 
 
 def outlives_lease(task: Task, ctx: Context) -> bool:
@@ -63,8 +61,8 @@ def wait_out_outage(ended_at: float) -> bool:
     was_unavailable = False
     while time.monotonic() < ended_at + OUTAGE_SECONDS_MAX:
         try:
-            with own_statements(), connections[entries.database()].cursor() as cursor:
-                cursor.execute("SELECT 1")
+            with own_statements():
+                ping()
             break
         except DatabaseError:
             was_unavailable = True
@@ -132,8 +130,7 @@ def loss_report(
         ctx.log.warning("cannot read how far the task had come: %s", error)
         return report_of_loss(ctx, loss, message)
     options = submission_options(app.tasks[ctx.task.handler])
-    is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
-    may_repeat = is_safe or (options.atomic and options.retry is None)
+    may_repeat = has_safe_policy(options) or (options.atomic and options.retry is None)
     repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
     # The killed child's last statement or request may still be running elsewhere, so the task waits as long as a lease.
     # An `exclusive` task cannot wait, because that would free its key.

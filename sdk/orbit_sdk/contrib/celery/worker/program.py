@@ -258,7 +258,7 @@ class _Service(orbit.Command):
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
         """A warm shutdown has no time limit, so it would wait forever to report results to a server that has failed."""
-        if self._has_node_failed and worker.is_draining and not worker.has_running_tasks:
+        if self._has_node_failed and worker.is_draining and not worker.running:
             worker.drain_within(LAST_REPORTS_SECONDS)
         return worker.is_running
 

@@ -19,10 +19,10 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
+from itertools import batched
 
 from celery import Celery, signals
 from celery.worker.request import Request
-from django.db import connections
 from django.db.models import QuerySet
 
 from orbit_sdk.client.blocking import OrbitClient
@@ -33,7 +33,7 @@ from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 from orbit_sdk.contrib.celery.storage import deliveries, revocations, statements
 from orbit_sdk.contrib.celery.worker import presence
-from orbit_sdk.contrib.celery.worker.commits import call_hook
+from orbit_sdk.contrib.celery.worker.commits import call_hook, protecting_transaction
 from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -160,7 +160,7 @@ class Synchronizer:
             if unlinked_reference is not None:
                 references_to_check.add(unlinked_reference)
         if agreeing_references:
-            statements.delete(Delivery, agreeing_references)
+            statements.delete(agreeing_references)
         statements.change_many(references_to_check, partial(statements.update_many, is_urgent=True, check_at=_DUE_NOW))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
@@ -199,7 +199,7 @@ class Synchronizer:
             return False
         entry_ids, taken_until = self._batches.popleft()
         try:
-            _settle_mass_cancel(self._app, self._client, list(entry_ids.values()), taken_until)
+            _Batch(self._app, self._client, list(entry_ids.values()), taken_until).settle()
         except Exception, SystemExit:  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
@@ -275,14 +275,6 @@ def _is_settled(canceled: Delivery) -> bool:
     return canceled.state == DeliveryState.REVOKED and SECRECY not in (canceled.message or "")
 
 
-def _settle_mass_cancel(app: Celery, client: OrbitClient, entry_ids: Sequence[int], taken_until: float) -> None:
-    """End the waiting deliveries of these outbox entries as REVOKED. Errors of the result backend pass through.
-
-    One whose `check_at` is no longer `taken_until` is skipped, because something else has happened to its task.
-    """
-    _Batch(app, client, entry_ids, taken_until).settle()
-
-
 class _Batch:
     """Stores Celery's results for many canceled tasks. The dictionaries are keyed by each delivery's reference.
 
@@ -294,8 +286,7 @@ class _Batch:
         self._app = app
         self._client = client
         self._taken_until = taken_until
-        self._connection = connections[entries.database()]
-        sent = OutboxEntry.objects.using(self._connection.alias).filter(pk__in=entry_ids)
+        sent = _outbox().filter(pk__in=entry_ids)
         columns = ("key", "task_id", "request", "created_at")
         rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
         # After a restore of Orbit's database, a task that a cancel sends, such as an errback, may already have run.
@@ -308,10 +299,12 @@ class _Batch:
         self._requests: dict[str, Request] = {}
 
     def settle(self) -> None:
-        references = list(self._task_ids)
+        """End the waiting deliveries as REVOKED. Errors of the result backend pass through.
+
+        One whose `check_at` is no longer `taken_until` is skipped, because something else has happened to its task.
+        """
         with own_statements():
-            for start in range(0, len(references), RESULTS_PER_TRANSACTION):
-                part = references[start : start + RESULTS_PER_TRANSACTION]
+            for part in batched(self._task_ids, RESULTS_PER_TRANSACTION, strict=False):
                 for committed in statements.change_parts(part, self._end_locked, only_waiting=True):
                     self._finish(committed)
 
@@ -322,11 +315,9 @@ class _Batch:
         readable = [delivery for delivery in locked if delivery.reference in self._requests]
         without_canvas = [delivery for delivery in readable if not self._has_canvas(delivery)]
         deliveries.end_canceled(without_canvas, self._task_ids)
-        # A result backend that calls `close_old_connections()` would undo the transaction, so `close` is disabled.
-        with internals.replaced(self._connection, close=lambda: None):
+        with protecting_transaction():
             for delivery in without_canvas:
                 _store_result(self._requests[delivery.reference])
-        self._connection.validate_no_broken_transaction()  # Celery may have caught an error that broke it.
         return readable
 
     def _read_request_if_taken(self, delivery: Delivery) -> None:

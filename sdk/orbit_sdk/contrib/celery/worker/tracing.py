@@ -156,10 +156,7 @@ class Trace(abc.ABC):
 
     def _is_own(self, outgoing: Outgoing) -> bool:
         """Whether the message is the task's retry or replacement, or comes from `chord_unlock`."""
-        request, message = self._request, outgoing.message
-        # `replace()` sends its tasks with a nesting level that is one higher than the current task's.
-        is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
-        return message.id == str(request.id) or is_replacement or request.type == CHORD_UNLOCK
+        return outgoing.message.continues(self._request.request_dict) or self._request.type == CHORD_UNLOCK
 
     def _intercept_store(
         self, method: Callable[..., object], task_id: str, result: object, state: str, *args: Any, **kwargs: Any

@@ -235,7 +235,8 @@ def check(task={}, prepare=lambda app: None, django={}, environ={}, name="jobs.t
         mock.patch.dict(os.environ, environ),
         mock.patch.object(connection, "cursor", side_effect=AssertionError("a check has made a query")),
     ):
-        found = [one for one in run_checks() if one.id.startswith("orbit_celery.")]
+        # With a database, Django's own check of a JSONField would query SQLite.
+        found = [one for one in run_checks(databases=[]) if one.id.startswith("orbit_celery.")]
     return [[one.id.partition(".")[2], one.is_serious(), str(one)] for one in found]
 
 

@@ -15,7 +15,7 @@ from lifecycle_app.domain.ownership import new_process_owner
 from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
 from orbit_project.serving import maintenance
-from tasks_app.domain.recovery import detection
+from tasks_app.domain.recovery import period
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import Namespace, Node
 
@@ -38,7 +38,7 @@ def cases() -> Iterator[Case]:
     order.bound()
     lifecycle = LifecycleMaintenance(owner, order, roles=[MAINTENANCE])
     yield Case("Startup: first heartbeat and recovery", lifecycle.recover_first)
-    yield Case("Startup: detecting a restore", partial(detection.has_lost, "f" * 32))
+    yield Case("Startup: detecting a restore", partial(period.has_lost, "f" * 32))
 
     own_loops = [maintenance.counting(), maintenance.folding(owner.incarnation), maintenance.ranking()]
     if connection.vendor == "postgresql":

@@ -64,7 +64,7 @@ from tasks_app.contract.driver_errors import refuses_login
 from tasks_app.databases.login_watch import lasting_refusal, watch_login
 from tasks_app.databases.pool import SHRINK_SECONDS, pooling
 from tasks_app.domain import audit
-from tasks_app.domain.recovery.detection import has_lost
+from tasks_app.domain.recovery.period import has_lost
 from tasks_app.domain.tenants.projects import ProjectOutbox, objections_to_project, renewal, set_up_project
 from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, database_id, is_recovering
 from tasks_app.management.arguments import as_command_errors

@@ -14,7 +14,7 @@ from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Ou
 from tasks_app.admin.tenants import limit_forms, queues
 from tasks_app.admin.tenants.backlog import FairnessPage
 from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text
-from tasks_app.domain.operators import rights, tenants
+from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.models import Application, Queue
 
@@ -44,7 +44,7 @@ class AddApplicationForm(CreateForm, LimitsForm):
     is_global=True,
 )
 def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
-    application_id = tenants.add_application(operator, data["name"], limits_of(data))
+    application_id = rights.add_application(operator, data["name"], limits_of(data))
     address = getting_started.next_page(operator, Application, application_id)
     return Outcome(_("The application “%(name)s” was added.") % {"name": data["name"]}, address=address)
 

@@ -13,7 +13,7 @@ from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.admin.tenants.limit_forms import limit_text, optional_limit, usage_text
-from tasks_app.domain.operators import tenants
+from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tenants.applications import NAMESPACE_LIMITS, NamespaceSettings
 from tasks_app.models import Namespace
@@ -98,7 +98,7 @@ def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
         default_priority=data["default_priority"] or 0,
         resource_limit=data["resource_limit"],
     )
-    namespace_id = tenants.add_namespace(operator, data["application"].pk, data["name"], settings)
+    namespace_id = rights.add_namespace(operator, data["application"].pk, data["name"], settings)
     address = getting_started.next_page(operator, Namespace, namespace_id)
     return Outcome(_("The namespace “%(name)s” was added.") % {"name": data["name"]}, address=address)
 
@@ -118,7 +118,7 @@ def _limits_seen(namespace: Namespace) -> str:
     seen=_limits_seen,
 )
 def _edit(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
-    tenants.change_namespace_limits(operator, namespace, {name: data[name] for name in NAMESPACE_LIMITS})
+    rights.change_namespace_limits(operator, namespace, {name: data[name] for name in NAMESPACE_LIMITS})
     return Outcome(_("The settings were saved."))
 
 

@@ -23,7 +23,7 @@ from tasks_app.admin.tenants import key_summary, limit_forms
 from tasks_app.admin.tenants.backlog import BacklogPage
 from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text
 from tasks_app.domain import deletion
-from tasks_app.domain.operators import tenants
+from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.reports import attention, statistics, throughput
@@ -138,7 +138,7 @@ def _strict_settings(data: FormData) -> dict[str, Any]:
 )
 def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
     settings = QueueSettings(data["name"], **_settings_of(data))
-    queue = tenants.add_queue(operator, data["namespace"], settings)
+    queue = rights.add_queue(operator, data["namespace"], settings)
     address = getting_started.next_page(operator, Queue, queue.pk)
     return Outcome(_("The queue “%(name)s” was added.") % {"name": queue.name}, address=address)
 

@@ -42,7 +42,7 @@ from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.controls import run_now
 from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.queries import due_work
-from tasks_app.domain.recovery.detection import last_recovery_token
+from tasks_app.domain.recovery.period import last_recovery_token
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import (
     STRING,

@@ -1,6 +1,8 @@
 """Defines operators, their permissions, and the operations that only they can perform.
 
 `allowed` checks a permission and returns the principal that domain functions require, so a page cannot omit the check.
+
+Names are unique, so a form that is submitted twice creates one object: the second call raises AlreadyExists.
 """
 
 import hashlib
@@ -13,18 +15,21 @@ from urllib.parse import quote
 from django.contrib.auth.models import Permission, User
 from django.db import IntegrityError
 
-from tasks_app import errors, ids
+from tasks_app import errors, ids, limits
 from tasks_app.contract.logins import Login, LoginRefused, Refusal
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import count_parts
-from tasks_app.domain.tenants import credentials
-from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, set_application_quotas
+from tasks_app.domain.tenants import applications, credentials, queues
+from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, NamespaceSettings, set_application_quotas
+from tasks_app.domain.tenants.bootstrap import run_creating
 from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
+from tasks_app.domain.tenants.queues import QueueSettings
+from tasks_app.errors import AlreadyExists, PermissionDenied, first_or_not_found, require_range
 from tasks_app.ids import is_id
 from tasks_app.limits import REASON_LENGTH_MAX
-from tasks_app.models import ActorKind, Application, BulkOperation, Credential, Namespace, OperatorTenant
+from tasks_app.models import ActorKind, Application, BulkOperation, Credential, Namespace, OperatorTenant, Queue
 
 NAME_LENGTH_MAX: Final = 150
 _ORBIT_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app")
@@ -242,3 +247,50 @@ def _name(application_name: str, login: Login) -> str:
     if len(user_name) > room:
         user_name = f"{user_name[: room - 1]}…"
     return f"{user_name} ({identity})"
+
+
+def add_application(operator: Operator, name: str, quotas: Mapping[str, Any]) -> str:
+    _require_unrestricted(operator, Right.CREATE_TENANTS)
+    given_quotas = {quota: value for quota, value in quotas.items() if value is not None}
+
+    def run(tx: Tx) -> str:
+        application_id, is_new = applications.ensure_application(tx, name, actor=operator.actor)
+        if not is_new:
+            raise AlreadyExists.about("name", "is taken", "an application with this name already exists")
+        applications.set_application_quotas(tx, application_id, given_quotas, actor=operator.actor)
+        return application_id
+
+    return run_creating(run)
+
+
+def add_namespace(operator: Operator, application_id: str, name: str, settings: NamespaceSettings) -> str:
+    _require_unrestricted(operator, Right.CREATE_TENANTS)
+    require_range("resource_limit", settings.resource_limit, 1, limits.RESOURCE_LIMIT_MAX)
+    applications.require_default_priority(settings.policy, settings.default_priority)
+
+    def run(tx: Tx) -> str:
+        # The lock makes a concurrent call with the same name wait, and then find this namespace.
+        locked = Application.objects.select_for_update().filter(pk=application_id)
+        application = first_or_not_found(locked, "no such application", field="application")
+        if application.namespaces.filter(name=name).exists():
+            raise AlreadyExists.about("name", "is taken", "a namespace with this name already exists")
+        return applications.ensure_namespace(tx, application_id, name, settings, actor=operator.actor)
+
+    return run_creating(run)
+
+
+def add_queue(operator: Operator, namespace: Namespace, settings: QueueSettings) -> Queue:
+    return queues.create(allowed(operator, Right.CREATE_QUEUE, namespace), settings, actor=operator.actor)
+
+
+def change_namespace_limits(operator: Operator, namespace: Namespace, changes: Mapping[str, int | None]) -> None:
+    allowed(operator, Right.SET_APPLICATION_QUOTAS, namespace)
+    _require_unrestricted(operator, Right.SET_APPLICATION_QUOTAS)
+    applications.set_namespace_limits(namespace.pk, changes, actor=operator.actor)
+
+
+def _require_unrestricted(operator: Operator, right: Right) -> None:
+    """The limits on plans and queues apply per namespace, so a tenant could evade them by adding namespaces."""
+    operator.require(right)
+    if operator.application_ids is not None:
+        raise PermissionDenied("you do not have permission for this action")

@@ -1,9 +1,19 @@
-"""Defines the lost period, and the fates that a recovery gives tasks."""
+"""Defines the lost period and the fates that a recovery gives tasks, and notices that a restore has happened.
+
+The sign is a task that a client has a receipt for, but that the database does not know.
+"""
 
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from django.conf import settings
+
+from tasks_app import ids
 from tasks_app.domain import audit
+from tasks_app.domain.retention import cutoff_of, succeeded_tasks
+from tasks_app.instants import from_datetime
+from tasks_app.models import Task
+from tasks_app.models.nodes import DatabaseIdentity, Node
 from tasks_app.states import RetryMode
 
 ACTOR: Final = audit.command("orbit_recover")
@@ -25,3 +35,23 @@ class Fate(Enum):
 
 def fate_if_due(retry_mode: str) -> Fate:
     return Fate.REPEATED if retry_mode == RetryMode.SAFE else Fate.UNKNOWN
+
+
+def has_lost(task_id: str) -> bool:
+    """Returns whether a restore has lost this task: it is missing, and newer than every heartbeat and recovery.
+
+    An older task proves nothing: it may have been pruned, or sent to the database that the project used before.
+    """
+    accepted_at = ids.time_of(task_id)
+    return not (
+        Task.objects.filter(pk=task_id).exists()
+        or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)
+        or task_id <= succeeded_tasks.deleted_until()
+        or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
+        or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
+    )
+
+
+def last_recovery_token() -> int | None:
+    recovered_at = DatabaseIdentity.objects.values_list("recovered_at", flat=True).first()
+    return None if recovered_at is None else from_datetime(recovered_at)

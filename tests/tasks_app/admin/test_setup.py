@@ -11,7 +11,7 @@ from tasks_app.admin.tenants import applications, namespaces
 from tasks_app.admin.tenants.credentials import ACTION_DESCRIPTIONS
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operators import tenants
+from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import NamespaceSettings, set_namespace_limits
@@ -83,15 +83,15 @@ def test_the_domain_checks_permissions_and_restrictions(world: World):
     nobody = Operator("nobody", frozenset())
     for who in (restricted, nobody):
         with pytest.raises(PermissionDenied):
-            tenants.add_application(who, "new", {})
+            rights.add_application(who, "new", {})
         with pytest.raises(PermissionDenied):
-            tenants.add_namespace(who, own, "new", NamespaceSettings("test"))
+            rights.add_namespace(who, own, "new", NamespaceSettings("test"))
         with pytest.raises(PermissionDenied):
-            tenants.change_namespace_limits(who, world.namespace(), {"max_plans": None})
+            rights.change_namespace_limits(who, world.namespace(), {"max_plans": None})
     with pytest.raises(PermissionDenied):
-        tenants.add_queue(nobody, world.namespace(), QueueSettings("new"))
+        rights.add_queue(nobody, world.namespace(), QueueSettings("new"))
     with pytest.raises(NotFound):
-        tenants.add_queue(restricted, World(make_tenant()).namespace(), QueueSettings("new"))
+        rights.add_queue(restricted, World(make_tenant()).namespace(), QueueSettings("new"))
 
 
 @pytest.mark.smoke
@@ -182,8 +182,8 @@ def test_shortened_lists_show_the_total_and_link_to_the_rest(world: World, viewe
     monkeypatch.setattr(namespaces, "QUEUES_SHOWN", 1)
     monkeypatch.setattr(pages, "HOLDERS_SHOWN_MAX", 1)
     World(make_tenant()).ready()
-    tenants.add_namespace(BOSS, world.tenant.application_id, "second", NamespaceSettings("test"))
-    tenants.add_queue(BOSS, world.namespace(), QueueSettings("second"))
+    rights.add_namespace(BOSS, world.tenant.application_id, "second", NamespaceSettings("test"))
+    rights.add_queue(BOSS, world.namespace(), QueueSettings("second"))
     set_namespace_limits(world.tenant.namespace_id, {"resource_limit": 2}, actor=SYSTEM)
     for _ in range(2):
         world.started(resource_key="printer")

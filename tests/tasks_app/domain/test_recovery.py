@@ -26,7 +26,7 @@ from tasks_app.domain.inquiries import answering, asking
 from tasks_app.domain.plans import firing
 from tasks_app.domain.queries import event_feed
 from tasks_app.domain.recovery import lost_tasks, recovery
-from tasks_app.domain.recovery.detection import has_lost
+from tasks_app.domain.recovery.period import has_lost
 from tasks_app.domain.unknown import open_incidents
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.domain.workflows import children

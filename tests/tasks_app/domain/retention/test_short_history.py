@@ -14,7 +14,7 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission.submission import accept_some
 from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.recovery import lost_tasks
-from tasks_app.domain.recovery.detection import has_lost
+from tasks_app.domain.recovery.period import has_lost
 from tasks_app.domain.retention import batches, kind, succeeded_tasks
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import AuditEntry

@@ -11,7 +11,7 @@ import json
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Any, Final, NamedTuple
 
 from django.db.models import Expression, F, QuerySet
@@ -192,8 +192,7 @@ def _operator_columns(operator: Operator) -> dict[str, str | None]:
 
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
     now, part_ids = to_datetime(tx.now_us), []
-    for number, start in enumerate(range(0, len(items), PART_MAX)):
-        selection = items[start : start + PART_MAX]
+    for number, selection in enumerate(batched(items, PART_MAX, strict=False)):
         part = BulkOperation.objects.create(
             bulk_id=ids.new_id(tx.now_us),
             form_key=key,
@@ -231,8 +230,8 @@ def resume(operator: Operator, bulk_id: str) -> None:
 
 
 def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[tuple[Any, ...]]:
-    for start in range(0, len(task_ids), 500):
-        yield from with_ids(Task, task_ids[start : start + 500]).values_list(*columns)
+    for batch in batched(task_ids, 500, strict=False):
+        yield from with_ids(Task, batch).values_list(*columns)
 
 
 def get(operator: Operator, bulk_id: str) -> Progress:
@@ -315,7 +314,7 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
     return True
 
 
-def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str, list[_Item]]]:
+def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str, Sequence[_Item]]]:
     for part in progress.parts:
         if part.done + part.refused == part.selected:
             continue
@@ -329,11 +328,10 @@ def _by_namespace(items: Iterable[_Item]) -> list[_Item]:
     return sorted(items, key=lambda item: item.namespace_id)
 
 
-def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, list[_Item]]]:
+def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, Sequence[_Item]]]:
     for namespace_id, group in groupby(items, key=lambda item: item.namespace_id):
-        own = list(group)
-        for start in range(0, len(own), BATCH_MAX):
-            yield namespace_id, own[start : start + BATCH_MAX]
+        for batch in batched(group, BATCH_MAX, strict=False):
+            yield namespace_id, batch
 
 
 def _apply(
@@ -398,7 +396,7 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
         )
 
     # Storing a batch twice is harmless.
-    run_transaction(run, on_unknown=lambda: run_transaction(run))
+    run_idempotent_transaction(run)
 
 
 def run_step() -> bool:

@@ -2,7 +2,7 @@
 
 `allowed` checks a permission and returns the principal that domain functions require, so a page cannot omit the check.
 
-Names are unique, so a form that is submitted twice creates one object: the second call raises AlreadyExists.
+Applications, namespaces and queues have unique names, so a form that adds one twice gets AlreadyExists.
 """
 
 import hashlib
@@ -22,13 +22,10 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.tenants import applications, credentials, queues
-from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, NamespaceSettings, set_application_quotas
+from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, NamespaceSettings
 from tasks_app.domain.tenants.bootstrap import run_creating
 from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
 from tasks_app.domain.tenants.queues import QueueSettings
-from tasks_app.errors import AlreadyExists, PermissionDenied, first_or_not_found, require_range
-from tasks_app.ids import is_id
-from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import ActorKind, Application, BulkOperation, Credential, Namespace, OperatorTenant, Queue
 
 NAME_LENGTH_MAX: Final = 150
@@ -105,7 +102,7 @@ def require_own_namespace(operator: Operator, namespace_id: str, message: str) -
 
 def clean_reason(reason: str) -> str:
     reason = reason.strip()
-    errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
+    errors.require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
     return reason
 
 
@@ -137,6 +134,53 @@ def restrict_to_applications(user_id: int, user_name: str, application_ids: froz
     run_transaction(run)
 
 
+def add_application(operator: Operator, name: str, quotas: Mapping[str, Any]) -> str:
+    _require_unrestricted(operator, Right.CREATE_TENANTS)
+    given_quotas = {quota: value for quota, value in quotas.items() if value is not None}
+
+    def run(tx: Tx) -> str:
+        application_id, is_new = applications.ensure_application(tx, name, actor=operator.actor)
+        if not is_new:
+            raise errors.AlreadyExists.about("name", "is taken", "an application with this name already exists")
+        applications.set_application_quotas(tx, application_id, given_quotas, actor=operator.actor)
+        return application_id
+
+    return run_creating(run)
+
+
+def add_namespace(operator: Operator, application_id: str, name: str, settings: NamespaceSettings) -> str:
+    _require_unrestricted(operator, Right.CREATE_TENANTS)
+    errors.require_range("resource_limit", settings.resource_limit, 1, limits.RESOURCE_LIMIT_MAX)
+    applications.require_default_priority(settings.policy, settings.default_priority)
+
+    def run(tx: Tx) -> str:
+        # The lock makes a concurrent call with the same name wait, and then find this namespace.
+        locked = Application.objects.select_for_update().filter(pk=application_id)
+        application = errors.first_or_not_found(locked, "no such application", field="application")
+        if application.namespaces.filter(name=name).exists():
+            raise errors.AlreadyExists.about("name", "is taken", "a namespace with this name already exists")
+        return applications.ensure_namespace(tx, application_id, name, settings, actor=operator.actor)
+
+    return run_creating(run)
+
+
+def add_queue(operator: Operator, namespace: Namespace, settings: QueueSettings) -> Queue:
+    return queues.create(allowed(operator, Right.CREATE_QUEUE, namespace), settings, actor=operator.actor)
+
+
+def change_namespace_limits(operator: Operator, namespace: Namespace, changes: Mapping[str, int | None]) -> None:
+    allowed(operator, Right.SET_APPLICATION_QUOTAS, namespace)
+    _require_unrestricted(operator, Right.SET_APPLICATION_QUOTAS)
+    applications.set_namespace_limits(namespace.pk, changes, actor=operator.actor)
+
+
+def _require_unrestricted(operator: Operator, right: Right) -> None:
+    """The limits on plans and queues apply per namespace, so a tenant could evade them by adding namespaces."""
+    operator.require(right)
+    if operator.application_ids is not None:
+        raise errors.PermissionDenied("you do not have permission for this action")
+
+
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
     """Sets the quotas. `seen` is the application as the form showed it, and RevisionConflict means that it changed.
 
@@ -157,7 +201,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
         current = Application.objects.get(pk=seen.pk)
         if any(getattr(current, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):
             raise errors.RevisionConflict
-        set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
+        applications.set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
 
     run_transaction(run)
 
@@ -165,7 +209,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
 def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any) -> IssuedCredential:
     """`key` becomes the credential's id, so that a form that is sent twice raises AlreadyExists the second time."""
     allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
-    if not is_id(key):
+    if not ids.is_id(key):
         raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")
     options |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
     try:
@@ -247,50 +291,3 @@ def _name(application_name: str, login: Login) -> str:
     if len(user_name) > room:
         user_name = f"{user_name[: room - 1]}…"
     return f"{user_name} ({identity})"
-
-
-def add_application(operator: Operator, name: str, quotas: Mapping[str, Any]) -> str:
-    _require_unrestricted(operator, Right.CREATE_TENANTS)
-    given_quotas = {quota: value for quota, value in quotas.items() if value is not None}
-
-    def run(tx: Tx) -> str:
-        application_id, is_new = applications.ensure_application(tx, name, actor=operator.actor)
-        if not is_new:
-            raise AlreadyExists.about("name", "is taken", "an application with this name already exists")
-        applications.set_application_quotas(tx, application_id, given_quotas, actor=operator.actor)
-        return application_id
-
-    return run_creating(run)
-
-
-def add_namespace(operator: Operator, application_id: str, name: str, settings: NamespaceSettings) -> str:
-    _require_unrestricted(operator, Right.CREATE_TENANTS)
-    require_range("resource_limit", settings.resource_limit, 1, limits.RESOURCE_LIMIT_MAX)
-    applications.require_default_priority(settings.policy, settings.default_priority)
-
-    def run(tx: Tx) -> str:
-        # The lock makes a concurrent call with the same name wait, and then find this namespace.
-        locked = Application.objects.select_for_update().filter(pk=application_id)
-        application = first_or_not_found(locked, "no such application", field="application")
-        if application.namespaces.filter(name=name).exists():
-            raise AlreadyExists.about("name", "is taken", "a namespace with this name already exists")
-        return applications.ensure_namespace(tx, application_id, name, settings, actor=operator.actor)
-
-    return run_creating(run)
-
-
-def add_queue(operator: Operator, namespace: Namespace, settings: QueueSettings) -> Queue:
-    return queues.create(allowed(operator, Right.CREATE_QUEUE, namespace), settings, actor=operator.actor)
-
-
-def change_namespace_limits(operator: Operator, namespace: Namespace, changes: Mapping[str, int | None]) -> None:
-    allowed(operator, Right.SET_APPLICATION_QUOTAS, namespace)
-    _require_unrestricted(operator, Right.SET_APPLICATION_QUOTAS)
-    applications.set_namespace_limits(namespace.pk, changes, actor=operator.actor)
-
-
-def _require_unrestricted(operator: Operator, right: Right) -> None:
-    """The limits on plans and queues apply per namespace, so a tenant could evade them by adding namespaces."""
-    operator.require(right)
-    if operator.application_ids is not None:
-        raise PermissionDenied("you do not have permission for this action")

@@ -15,7 +15,7 @@ could repeat them.
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import groupby, islice, takewhile
+from itertools import batched, groupby, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -126,7 +126,7 @@ def _recover_batch(
 ) -> dict[str, Fate | OrbitError]:
     principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
     outcomes: dict[str, Fate | OrbitError] = {}
-    submissions: list[Submission] = []
+    submissions = []
     for entry in batch:
         try:
             fate = _fate(period, entry)
@@ -198,10 +198,9 @@ def _parse_without_queue(entry: Entry) -> SubmitRequest:
     return read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))
 
 
-def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
+def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, Sequence[Entry]]]:
     for namespace_id, group in groupby(entries, key=attrgetter("namespace_id")):
-        remaining = iter(group)
-        while batch := list(islice(remaining, BATCH_ENTRIES)):
+        for batch in batched(group, BATCH_ENTRIES, strict=False):
             yield namespace_id, batch
 
 

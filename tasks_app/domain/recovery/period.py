@@ -1,6 +1,6 @@
 """Defines the lost period and the fates that a recovery gives tasks, and notices that a restore has happened.
 
-The sign is a task that a client has a receipt for, but that the database does not know.
+A restore in the same location shows in a task that a client has a receipt for, but that the database does not know.
 """
 
 from enum import Enum, auto

@@ -223,13 +223,11 @@ def find_entries(references: Collection[str]) -> dict[str, EntryState]:
         return {reference: EntryState(*row) for reference, *row in cursor.fetchall()}
 
 
-def store_cancels(
-    tasks: Mapping[str, EntryState | None], reason: str | tree_cancels.Payload | None, destination: str
-) -> None:
+def store_cancels(tasks: Mapping[str, EntryState | None], payload: tree_cancels.Payload, destination: str) -> None:
     """Mark the unsent entries as canceled, and insert a cancel command for each reference or task ID in `tasks`.
 
-    `destination` is for the tasks without an entry. A `tree_cancels.Payload` cancels the descendants too. Even an
-    unsent entry needs a command, because a relay may be sending it at this moment.
+    `destination` is for the tasks without an entry. Even an unsent entry needs a command, because a relay may be
+    sending it at this moment.
     """
     if not tasks:
         return
@@ -244,7 +242,7 @@ def store_cancels(
         else:
             rows.append((reference, entry.pk, entry.destination))
     due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
-    shared_values = (encode_text(reason), due_at, now)
+    shared_values = (encode_text(payload), due_at, now)
     with connection.cursor() as cursor:
         if unsent_ids:
             # IS TRUE keeps the planner from preferring an index by state to the primary key.

@@ -2,4 +2,4 @@
 
 VERSION = "2.0.0"
 MIN_SERVER_VERSION = ".".join(VERSION.split(".")[:2])  # A patch release needs no newer server.
-USER_AGENT = f"orbit-sdk/{VERSION} (python; references)"
+USER_AGENT = f"orbit-sdk/{VERSION} (python)"

@@ -14,7 +14,6 @@ import pytest
 from prometheus_client import ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 
-from orbit_project.serving.processes.supervisor import restart_delay
 from orbit_sdk import Context, OrbitClient, SubmitTask, TaskState, Worker
 from tests.lifecycle_app.processes import Outside
 from tests.orbit_project.serving.conftest import RawConnection, head
@@ -33,7 +32,7 @@ TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
 from orbit_project.serving.processes import supervisor
-supervisor.CHECK_SECONDS, supervisor.MISSED_CHECKS_MAX = 0.5, 14
+supervisor.CHECK_SECONDS, supervisor.SILENT_SECONDS_MAX = 0.5, 7
 manage.main()
 """
 TASKS = 120
@@ -203,11 +202,3 @@ def test_a_node_whose_processes_cannot_start_ends_with_an_error(start_orbit_serv
         assert orbit.server.process is not None
         assert orbit.server.process.wait(60) == 1
     assert "failed to start" in orbit.server.log_tail()
-
-
-def test_a_process_that_ends_again_and_again_is_started_ever_later() -> None:
-    delays = [0.0]
-    for _ in range(7):
-        delays.append(restart_delay(delays[-1], ran_seconds=3))
-    assert delays == [0, 1, 2, 4, 8, 16, 30, 30]
-    assert restart_delay(30, ran_seconds=3600) == 0

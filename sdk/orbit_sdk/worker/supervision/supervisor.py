@@ -10,14 +10,14 @@ import os
 import select
 import socket
 import struct
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from orbit_sdk.contract.stop_signals import stop_signals
+from orbit_sdk.contract.supervision import Backoff, Child, describe_exit, socket_to_child
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.pulse import BEAT_SECONDS, Beat
@@ -27,8 +27,6 @@ from orbit_sdk.worker.worker import Worker
 PROCESSES_MAX = 256
 POLL_SECONDS = 0.1
 STEADY_SECONDS = 1.0  # between two polls while no process starts or ends
-RESTART_SECONDS_MIN = 0.5
-RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 30.0  # The restart delay is reset when a process has run for this long.
 CONFIG_ERROR_STATUS = 2
 
@@ -63,10 +61,10 @@ class ProcessOptions:
 class _Position:
     """One of the `--processes`, with the processes that it has replaced and that are still draining."""
 
-    current: Child | None = None
-    predecessors: list[Child] = field(default_factory=list)
+    current: WorkerChild | None = None
+    predecessors: list[WorkerChild] = field(default_factory=list)
     start_at: float = 0.0
-    restart_seconds: float = RESTART_SECONDS_MIN  # The delay after the next failure. It doubles each time.
+    backoff: Backoff = field(default_factory=lambda: Backoff(stable_seconds=STABLE_SECONDS))
 
     @property
     def is_steady(self) -> bool:
@@ -118,7 +116,7 @@ class Supervisor:
                 self._waker.shutdown(socket.SHUT_WR)
 
     @property
-    def _children(self) -> list[Child]:
+    def _children(self) -> list[WorkerChild]:
         children = []
         for position in self._positions:
             if position.current is not None:
@@ -132,7 +130,7 @@ class Supervisor:
             poller.register(other, select.POLLIN)
         for child in self._children:
             if child.is_connected:
-                poller.register(child.socket, select.POLLIN)
+                poller.register(child.link, select.POLLIN)
         poller.poll(seconds * 1000)
 
     def _maintain(self, position: _Position) -> None:
@@ -143,7 +141,7 @@ class Supervisor:
                 self._start(position)
             return
 
-        status = child.poll()
+        status = child.refresh()
         if status is not None:
             child.close()
             position.current = None
@@ -153,18 +151,18 @@ class Supervisor:
         elif (Notice.REPLACE in child.notices or child.is_silent) and self._may_replace(position):
             if child.is_silent:
                 self._report_silence(child, "starting another alongside it")
-                child.drain()
+                child.ask_to_stop()
             position.current = None
             position.predecessors.append(child)
 
     def _poll_predecessors(self, position: _Position) -> None:
         for predecessor in list(position.predecessors):
-            status = predecessor.poll()
+            status = predecessor.refresh()
             if status is not None:
                 predecessor.close()
                 position.predecessors.remove(predecessor)
                 if status != 0:
-                    self.log.emit("drain_failed", reason=_describe_exit(predecessor, status))
+                    self.log.emit("drain_failed", reason=f"{predecessor.name} {describe_exit(status)}")
             elif predecessor.is_overdue:
                 self._kill_silent(predecessor)
 
@@ -172,45 +170,44 @@ class Supervisor:
         """Limit the tasks of draining predecessors to `concurrency`, so that long tasks cannot pile up processes."""
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
-    def _kill_silent(self, child: Child) -> None:
+    def _kill_silent(self, child: WorkerChild) -> None:
         if not child.was_killed:
             self._report_silence(child, "killing it")
             child.kill()
 
-    def _report_silence(self, child: Child, action: str) -> None:
-        self.log.emit("process_silent", pid=child.process.pid, seconds=round(child.silent_seconds), action=action)
+    def _report_silence(self, child: WorkerChild, action: str) -> None:
+        self.log.emit("process_silent", pid=child.pid, seconds=round(child.silent_seconds), action=action)
 
     def _start(self, position: _Position) -> None:
         try:
-            position.current = Child(self.command, self.on_beat)
+            position.current = WorkerChild(self.command, self.on_beat)
         except OSError as error:  # The system may be out of memory or processes.
-            self._restart_later(position, f"a worker process could not be started: {error}")
+            self._restart_later(position, f"a worker process could not be started: {error}", ran_seconds=0)
 
-    def _on_exit(self, position: _Position, child: Child, status: int) -> None:
-        name = f"worker process {child.process.pid}"
+    def _on_exit(self, position: _Position, child: WorkerChild, status: int) -> None:
         is_configured = Notice.CONFIGURED in child.notices
-        is_recycled = is_configured and status == 0
-        if is_recycled or time.monotonic() - child.started_at >= STABLE_SECONDS:
-            position.restart_seconds = RESTART_SECONDS_MIN
         if Notice.REFUSED in child.notices:
-            self._failure = OrbitError(f"Orbit refused {name}; see its error above")
+            self._failure = OrbitError(f"Orbit refused {child.name}; see its error above")
         elif status == CONFIG_ERROR_STATUS and not is_configured:
-            self._failure = ConfigError(f"{name} has a configuration error; see its message above")
-        elif not is_recycled:
-            self._restart_later(position, _describe_exit(child, status))
+            self._failure = ConfigError(f"{child.name} has a configuration error; see its message above")
+        elif is_configured and status == 0:  # It has reached a limit, and is replaced at once.
+            position.backoff.reset()
+        else:
+            ran_seconds = time.monotonic() - child.started_at
+            self._restart_later(position, f"{child.name} {describe_exit(status)}", ran_seconds)
 
-    def _restart_later(self, position: _Position, reason: str) -> None:
-        self.log.emit("process_failed", reason=reason, seconds=f"{position.restart_seconds:g}")
-        position.start_at = time.monotonic() + position.restart_seconds
-        position.restart_seconds = min(2 * position.restart_seconds, RESTART_SECONDS_MAX)
+    def _restart_later(self, position: _Position, reason: str, ran_seconds: float) -> None:
+        delay = position.backoff.delay_after(ran_seconds)
+        self.log.emit("process_failed", reason=reason, seconds=f"{delay:g}")
+        position.start_at = time.monotonic() + delay
 
     def _stop_all(self, signals: list[int]) -> int:
         """Return how many children may have left attempts unfinished."""
         children = self._children
         for child in children:
-            child.drain()
+            child.ask_to_stop()
         deadline = time.monotonic() + self.worker.drain_timeout  # A silent child cannot enforce this itself.
-        while running := [child for child in children if child.poll() is None]:
+        while running := [child for child in children if child.refresh() is None]:
             for child in running:
                 if len(signals) > 1:
                     child.kill()
@@ -220,12 +217,7 @@ class Supervisor:
         for child in children:
             child.close()
         # A child that has not sent CONFIGURED has started no worker, and so no attempt.
-        return sum(Notice.CONFIGURED in child.notices and child.process.returncode != 0 for child in children)
-
-
-def _describe_exit(child: Child, status: int) -> str:
-    ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
-    return f"worker process {child.process.pid} {ending}"
+        return sum(Notice.CONFIGURED in child.notices and child.returncode != 0 for child in children)
 
 
 class Notice(bytes, enum.Enum):
@@ -234,51 +226,34 @@ class Notice(bytes, enum.Enum):
     REFUSED = b"x"  # Orbit refused its worker, and would refuse a replacement too.
 
 
-class Child:
-    """Creating it starts the process, or raises OSError."""
-
+class WorkerChild(Child):
     def __init__(self, command: Sequence[str], on_beat: Callable[[Beat], None]) -> None:
-        with ExitStack() as own_ends, ExitStack() as child_ends:
-            descriptors: dict[str, int] = {}
-
-            def connect(variable: str, kind: socket.SocketKind) -> socket.socket:
-                own_end, child_end = socket.socketpair(type=kind)
-                descriptors[variable] = child_ends.enter_context(child_end).fileno()
-                own_end.setblocking(False)
-                return own_ends.enter_context(own_end)
-
-            self.socket = connect(SOCKET_VARIABLE, socket.SOCK_STREAM)
-            self.pulse = connect(PULSE_VARIABLE, socket.SOCK_DGRAM)
-            environ = os.environ | {variable: str(number) for variable, number in descriptors.items()}
-            self.process = subprocess.Popen(command, env=environ, pass_fds=list(descriptors.values()))  # noqa: S603
-            self._sockets = own_ends.pop_all()
-        self.started_at = self._polled_at = time.monotonic()
+        with socket_to_child() as (link, link_end), socket_to_child(socket.SOCK_DGRAM) as (self.pulse, pulse_end):
+            link.setblocking(False)
+            self.pulse.setblocking(False)
+            environ = os.environ | {SOCKET_VARIABLE: str(link_end), PULSE_VARIABLE: str(pulse_end)}
+            super().__init__(command, link, env=environ, pass_fds=[link_end, pulse_end])
+        self.name = f"worker process {self.pid}"
         self.notices: set[Notice] = set()
         self.is_connected = True  # to the supervisor
         self.was_killed = False
-        self.silent_seconds = 0.0  # since its last beat, or else since its start
         self._on_beat = on_beat
         self._beat: Beat | None = None
 
-    def poll(self) -> int | None:
-        status = self.process.poll()  # First, so that no notice of an ended process is missed.
+    def refresh(self) -> int | None:
+        """Read its notices and beats, and return its exit status if it has ended."""
+        status = self.poll()  # First, so that no notice of an ended process is missed.
         with suppress(BlockingIOError):
-            received = self.socket.recv(64)
+            received = self.link.recv(64)
             self.is_connected = bool(received)
             self.notices.update(Notice(bytes([byte])) for byte in received)
-        self._read_beats()
-        return status
-
-    def _read_beats(self) -> None:
-        now = time.monotonic()
-        # A longer gap means that the supervisor was frozen too, as by `docker pause`, which is not the child's silence.
-        self.silent_seconds += min(now - self._polled_at, BEAT_SECONDS)
-        self._polled_at = now
+        self.count_silence(BEAT_SECONDS)
         with suppress(BlockingIOError, ConnectionError):  # macOS reports the exit of the child as a reset.
             while datagram := self.pulse.recv(BEAT_FORMAT.size):
                 self._beat = Beat(*BEAT_FORMAT.unpack(datagram))
-                self.silent_seconds = 0.0
+                self.end_silence()
                 self._on_beat(self._beat)
+        return status
 
     @property
     def running(self) -> int:
@@ -300,13 +275,10 @@ class Child:
             return self.silent_seconds > STARTUP_SECONDS
         return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds
 
-    def drain(self) -> None:
-        with suppress(OSError):
-            self.socket.shutdown(socket.SHUT_WR)
-
     def kill(self) -> None:
         self.was_killed = True
-        self.process.kill()
+        super().kill()
 
     def close(self) -> None:
-        self._sockets.close()
+        self.link.close()
+        self.pulse.close()

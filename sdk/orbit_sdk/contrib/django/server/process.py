@@ -1,11 +1,11 @@
 """Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies or hangs.
 
-The child's standard input is a socket, the *channel*, over which the two processes exchange lines:
+The child's standard input is its link, over which the two processes exchange lines:
 
 1. This process sends the setup, as JSON.
 2. The child reports its migrations, any obstacles, and the ID of its database.
 3. This process checks that database, and admits the child with an empty line.
-4. The child reports `ready`, and serves until the channel is shut down or this process dies.
+4. The child reports `ready`, and serves until the link is shut down or this process dies.
 
 The child also sends `alive` as a heartbeat, and is killed if it falls silent.
 
@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any, Self
 
+from orbit_sdk.contract.supervision import Backoff, Child, describe_exit, socket_to_child
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
@@ -33,9 +34,6 @@ from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
 READY_POLL_SECONDS = 1.5  # replaces POLL_SECONDS once the server is ready; it sends a heartbeat every second
-RESTART_SECONDS_MIN = 0.5
-RESTART_SECONDS_MAX = 30.0
-STABLE_SECONDS = 60.0  # A server that has run this long is restarted after the shortest delay.
 STOP_SECONDS_MAX = 45.0
 OUTPUT_SECONDS_MAX = 10.0
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
@@ -95,12 +93,12 @@ class NodeProcess:
         self._early_output: list[str] = []  # the standard error until the first child is ready, to explain a failure
         self._ready = threading.Event()
         self._stopping = threading.Event()
-        self._ready_channel: socket.socket | None = None
-        self._channel_lock = threading.Lock()
+        self._ready_child: Child | None = None
+        self._ready_child_lock = threading.Lock()
         self._has_been_ready = False  # whether any child has become ready; `_ready` concerns only the current one
         self._is_login_refused = False
         self._outcome = ""
-        # Only this thread touches the child, so a signal in the main thread cannot leave one unaccounted for.
+        # Only this thread starts and awaits a child, so a signal in the main thread cannot leave one behind.
         self._thread = threading.Thread(target=self._supervise, name="orbit-node", daemon=True)
 
     @property
@@ -124,9 +122,9 @@ class NodeProcess:
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
-        with self._channel_lock:
-            if self._ready_channel is not None:  # The supervising thread may be blocked until the next report.
-                _ask_to_stop(self._ready_channel)
+        with self._ready_child_lock:
+            if self._ready_child is not None:  # The supervising thread may be blocked until the next report.
+                self._ready_child.ask_to_stop()
         if self._thread.is_alive():
             self._thread.join()
 
@@ -134,6 +132,7 @@ class NodeProcess:
         # A child ignores SIGTERM, because it must outlast the worker. It inherits this thread's signal mask, so that
         # the signal cannot kill it while it is still starting.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        backoff = Backoff()
         delay = 0.0
         while not self._stopping.wait(delay):
             started_at = time.monotonic()
@@ -143,34 +142,30 @@ class NodeProcess:
             if self._is_login_refused:  # No server will follow, so requests must fail instead of waiting for one.
                 self._listener.close()
                 return
-            was_stable = time.monotonic() - started_at >= STABLE_SECONDS
-            if was_stable:
-                delay = RESTART_SECONDS_MIN
-            else:
-                delay = min(max(2 * delay, RESTART_SECONDS_MIN), RESTART_SECONDS_MAX)
+            delay = backoff.delay_after(time.monotonic() - started_at)
             _log.error("the Orbit node %s; restarting it in %g seconds", self._outcome, delay)
 
     def _run_child(self) -> str:
         """Return how the child ended, as words that follow "the node"."""
         try:
-            ours, theirs = socket.socketpair()
-            with ours:
-                with theirs:
-                    child = subprocess.Popen(  # noqa: S603 (our own command)
-                        self._command,
-                        env=self._environ,
-                        stdin=theirs.fileno(),
-                        stdout=self._log or subprocess.DEVNULL,
-                        stderr=self._log if self._on_output is None else subprocess.PIPE,
-                        pass_fds=[self._listener.fileno()],
-                        start_new_session=True,  # Ctrl-C must not stop the server before the worker has drained.
-                    )
+            with socket_to_child() as (link, descriptor):
+                child = Child(
+                    self._command,
+                    link,
+                    env=self._environ,
+                    stdin=descriptor,
+                    stdout=self._log or subprocess.DEVNULL,
+                    stderr=self._log if self._on_output is None else subprocess.PIPE,
+                    pass_fds=[self._listener.fileno()],
+                    start_new_session=True,  # Ctrl-C must not stop the server before the worker has drained.
+                )
+            with link:
                 reader = threading.Thread(target=self._pass_output, args=(child,), name="orbit-node-log", daemon=True)
                 try:
                     reader.start()
-                    self._watch(child, ours)
+                    self._watch(child)
                 finally:
-                    status = self._stop(child, ours)
+                    status = self._stop(child)
                     if reader.is_alive():
                         reader.join(OUTPUT_SECONDS_MAX)
         except _NodeHangs as error:
@@ -185,13 +180,12 @@ class NodeProcess:
         return self._describe_exit(status)
 
     def _describe_exit(self, status: int) -> str:
+        ending = describe_exit(status)
         if status > 0 and self._early_output and not self._has_been_ready:
-            return f"exited with status {status}: " + "\n".join(self._early_output)
-        if status < 0:
-            return f"was killed by signal {-status}"
-        return f"exited with status {status}; see its error above"
+            return f"{ending}: " + "\n".join(self._early_output)
+        return ending if status < 0 else f"{ending}; see its error above"
 
-    def _pass_output(self, child: subprocess.Popen[bytes]) -> None:
+    def _pass_output(self, child: Child) -> None:
         if child.stderr is None or self._on_output is None:
             return
         with child.stderr:
@@ -202,12 +196,12 @@ class NodeProcess:
                 with errors_printed("passing on the node's output"):
                     self._on_output(line)
 
-    def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
+    def _watch(self, child: Child) -> None:
         progress = MigrationProgress(self._report)
         obstacles: list[str] = []
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
-            channel.sendall(json.dumps({**self._setup, "restart": self._has_been_ready}).encode() + b"\n")
-            for line in self._reports(child, channel):
+            child.link.sendall(json.dumps({**self._setup, "restart": self._has_been_ready}).encode() + b"\n")
+            for line in self._reports(child):
                 progress.follow(line)
                 match line.split():
                     case ["obstacle", *_]:
@@ -215,59 +209,48 @@ class NodeProcess:
                     case ["database" | "copy" | "restored" | "restored-copy" as kind, database_id]:
                         is_copy, is_restored = "copy" in kind, "restored" in kind
                         self._admit(database_id, is_copy, is_restored, obstacles)
-                        channel.sendall(b"\n")
+                        child.link.sendall(b"\n")
                     case ["ready"]:
                         self._has_been_ready = True
-                        self._ready_channel = channel
-                        process_exit.node = OwnNode(child.pid, channel)
-                        channel.settimeout(READY_POLL_SECONDS)
+                        self._ready_child = child
+                        process_exit.node = OwnNode(child.pid, child.link)
                         self._ready.set()
                     case ["login_refused", *_]:
                         self._is_login_refused = True
                         self._on_login_refused(json.loads(line.partition(" ")[2]))
 
-    def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
+    def _reports(self, child: Child) -> Iterator[str]:
         """Raises _NodeHangs after killing a silent child."""
-        channel.settimeout(POLL_SECONDS)
         partial_line = ""
         silent_seconds_max = LOAD_SECONDS_MAX
-        # Timeouts are added up instead of reading a clock, which would also advance while the container is suspended.
-        silent_seconds = 0.0
         while not self._stopping.is_set() and child.poll() is None:
+            poll_seconds = READY_POLL_SECONDS if self.is_ready else POLL_SECONDS
+            child.link.settimeout(poll_seconds)
             try:
-                received = channel.recv(4096)
+                received = child.link.recv(4096)
             except TimeoutError:
-                silent_seconds += READY_POLL_SECONDS if self.is_ready else POLL_SECONDS
-                if silent_seconds >= silent_seconds_max:
+                child.count_silence(poll_seconds)
+                if child.silent_seconds >= silent_seconds_max:
                     child.kill()
                     raise _NodeHangs(f"did not respond for {silent_seconds_max:g} seconds") from None
                 continue
             if not received:
                 return
             *lines, partial_line = (partial_line + received.decode()).split("\n")
-            silent_seconds = 0.0
+            child.end_silence()
             if "alive" in lines:
                 silent_seconds_max = SILENT_SECONDS_MAX
             yield from lines
 
-    def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:
+    def _stop(self, child: Child) -> int:
         # A child that is still starting may be in a long migration, which it finishes first.
         seconds_max = STOP_SECONDS_MAX if self.is_ready else None
         self._ready.clear()
         process_exit.node = None
-        with self._channel_lock:
-            self._ready_channel = None
-        _ask_to_stop(channel)
-        try:
-            return child.wait(seconds_max)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            return child.wait()
-
-
-def _ask_to_stop(channel: socket.socket) -> None:
-    with suppress(OSError):  # macOS raises it if the child has closed its end.
-        channel.shutdown(socket.SHUT_WR)
+        with self._ready_child_lock:
+            self._ready_child = None
+        child.ask_to_stop()
+        return child.wait_or_kill(seconds_max)
 
 
 def listen(host: str, ports: Iterable[int]) -> socket.socket:

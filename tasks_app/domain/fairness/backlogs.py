@@ -231,7 +231,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
     changed_budgets = {
         key: gate.budget for key, gate in gates.items() if gate.budget is not None and changes.keys[key].starts
     }
-    statements = _row_statements(tx, inserts, updates, deletes) + token_statements(tx, queue_id, changed_budgets)
+    statements = _row_statements(tx, inserts, updates, deletes) + _token_statements(tx, queue_id, changed_budgets)
     if queue != snapshot.queue:
         sql = "UPDATE orbit_queue SET has_fairness_keys = %s, key_clock = %s, keyless_turn = %s WHERE queue_id = %s"
         statements.append((sql, [*queue, queue_id]))
@@ -295,7 +295,7 @@ def _row_statements(
     return statements
 
 
-def token_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) -> list[Query]:
+def _token_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) -> list[Query]:
     if not budgets:
         return []
     default_weight, is_paused = 1, False

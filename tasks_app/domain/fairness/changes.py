@@ -7,6 +7,7 @@ when a free permit of its resource key makes it claimable.
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from tasks_app.domain.limits.resource_keys import Opened
@@ -46,10 +47,10 @@ class QueueChanges:
     has_new_tasks: bool = False
 
 
+@dataclass(slots=True)
 class KeyChanges:
-    def __init__(self) -> None:
-        self.queues: defaultdict[str, QueueChanges] = defaultdict(QueueChanges)
-        self._round_robins: dict[str, RoundRobin] = {}
+    queues: defaultdict[str, QueueChanges] = field(default_factory=partial(defaultdict, QueueChanges))
+    _round_robins: dict[str, RoundRobin] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
         return bool(self.queues)

@@ -183,7 +183,7 @@ def _read_tasks(
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
     first_read = [(backlog, count + len(tried)) for backlog, count in wanted if count]
-    key_tasks = yield from read_first_tasks(tx, queue_id, first_read)
+    key_tasks = yield from _read_first_tasks(tx, queue_id, first_read)
 
     in_backlog = Counter((task.key, task.group) for task in key_tasks)
     in_tier = Counter(task.group.tier for task in key_tasks)
@@ -193,7 +193,7 @@ def _read_tasks(
         may_have_more = in_backlog[backlog.key, backlog.group] >= count
         if missing > 0 and may_have_more:
             second_read.append((backlog, count + len(tried) + missing))
-    key_tasks += yield from read_first_tasks(tx, queue_id, second_read)
+    key_tasks += yield from _read_first_tasks(tx, queue_id, second_read)
 
     by_id = {task.candidate.task_id: task for task in key_tasks}  # The second read repeats tasks of the first.
     for candidate, key, group in sorted(by_id.values()):
@@ -230,7 +230,7 @@ class KeyTask(NamedTuple):
     group: Group
 
 
-def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
+def _read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
     # The cheaper query reads one task, and joins the backlog's row, so that row must have been written.
     single: list[int] = []
     several: list[tuple[Backlog, int]] = []

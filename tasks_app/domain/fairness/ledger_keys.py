@@ -2,6 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from tasks_app.databases import dialect
@@ -17,10 +19,10 @@ from tasks_app.rules import key_choice
 from tasks_app.states import LEASED, Lane, TaskState
 
 
+@dataclass(slots=True)
 class LedgerKeys(KeyChanges):
-    def __init__(self) -> None:
-        super().__init__()
-        self.keyless_slots: defaultdict[str, int] = defaultdict(int)  # by queue: the change that is not written yet
+    # By queue, the change in the slots of tasks without a key that has not been written yet.
+    keyless_slots: defaultdict[str, int] = field(default_factory=partial(defaultdict, int))
 
     def note_added(self, task: TaskRow) -> None:
         if task.fairness_key is not None:

@@ -53,10 +53,13 @@ class Counters:
         _unfinished, running = counts.get(queue_or_application_id, (0, 0))
         return running
 
-    def writes(self, *, checks_limits: bool) -> CounterWrites:
-        parts = count_parts.this_process.parts_in(self.queues)
-        statements, check = counter_statements(self.queues, self._applications, parts, checks_limits=checks_limits)
-        return CounterWrites(statements, check, self.queues, parts)
+    def take_writes(self, *, checks_limits: bool) -> CounterWrites:
+        """Returns the writes for the changes so far, and forgets those changes."""
+        queues, applications = self.queues, self._applications
+        self.queues, self._applications = {}, {}
+        parts = count_parts.this_process.parts_in(queues)
+        statements, check = counter_statements(queues, applications, parts, checks_limits=checks_limits)
+        return CounterWrites(statements, check, queues, parts)
 
 
 def counter_statements(

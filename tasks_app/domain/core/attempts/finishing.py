@@ -74,7 +74,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
             result = replace(committed[report_key], answer=Answer.ALREADY)
         elif running_row is None:
             result = late_reports.answer(item, digest, tasks.rows.get(item.ref.task_id))
-        elif is_shutdown_report(item):
+        elif _is_shutdown_report(item):
             result = _accept_shutdown_report(ledger, item, digest, running_row, declarations)
         else:
             result = _finish_running(ledger, item, digest, running_row, declarations)
@@ -119,12 +119,14 @@ def _accept_shutdown_report(
 ) -> Result:
     if declarations.has_stopped(row):
         return Result(item.ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
-    hold_shutdown_report(ledger, row, item, digest)
+    now_us = ledger.tx.now_us
+    ledger.note_attempt(item.ref.attempt_id, stopped_at=now_us, report_digest=digest, error=item.error_json())
+    ledger.note(row, changes={"lease_until": max(lease_end(row, now_us), row.lease_until or 0)})
     return Result(item.ref.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
 def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarations) -> None:
-    item, digest, stopped_at = held_shutdown_report(row)
+    item, digest, stopped_at = _held_shutdown_report(row)
     ending = _decide_ending(ledger.tx, row, item, declarations, stopped_at=stopped_at)
     _record_metrics(ledger.tx, row, item, ending)
     ledger.end_attempt(item.ref.attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
@@ -221,7 +223,7 @@ def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -
 
 
 def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
-    error = error_to_store(row, ending, item)
+    error = _error_to_store(row, ending, item)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error.json, "error_code": error.code}
     if ending.state is TaskState.SUCCEEDED:
         result = item.result if item is not None else None
@@ -266,7 +268,7 @@ class StoredError(NamedTuple):
 _NO_ERROR = StoredError(None, None)
 
 
-def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> StoredError:
+def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> StoredError:
     reported = _NO_ERROR
     if item is not None and item.error is not None:
         reported = StoredError(item.error_json(), item.error.code)
@@ -298,17 +300,11 @@ class StoredReport(NamedTuple):
     stopped_at: int
 
 
-def is_shutdown_report(item: FinishItem) -> bool:
+def _is_shutdown_report(item: FinishItem) -> bool:
     return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
 
 
-def hold_shutdown_report(ledger: Ledger, row: TaskRow, item: FinishItem, digest: bytes) -> None:
-    now_us = ledger.tx.now_us
-    ledger.note_attempt(item.ref.attempt_id, stopped_at=now_us, report_digest=digest, error=item.error_json())
-    ledger.note(row, changes={"lease_until": max(lease_end(row, now_us), row.lease_until or 0)})
-
-
-def held_shutdown_report(row: TaskRow) -> StoredReport:
+def _held_shutdown_report(row: TaskRow) -> StoredReport:
     assert row.attempt_id is not None
     attempt = Attempt.objects.values_list("error", "report_digest", "stopped_at")
     error_text, digest, stopped_at = attempt.get(pk=row.attempt_id)

@@ -237,9 +237,7 @@ class Ledger:
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
             self._hints += [_permit_freed(permit) for permit, count in self._freed.items() if count > 0]
             self._freed.clear()
-            self.counters = Counters()
             self.keys = LedgerKeys()
-            self.holds = Holds()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
         if self._events:
             self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
@@ -286,7 +284,8 @@ class Ledger:
     def _run_with_counters(self, writes: list[Query]) -> None:
         if self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
-        counters = self.counters.writes(checks_limits=self._checks_limits)
+            self.holds = Holds()
+        counters = self.counters.take_writes(checks_limits=self._checks_limits)
         if self.keys:
             row_counts = self.keys.write(self.tx, writes, counters)
         else:

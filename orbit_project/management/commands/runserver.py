@@ -1,9 +1,17 @@
 """`manage.py runserver`: a complete node for development, with Django's arguments and reloader.
 
 The server's modules are imported late, so that the reloader outlives an error in one of them.
+
+Django's own loop runs the server in a daemon thread and kills it. A node needs the main thread for its signals, and
+must shut down gracefully: otherwise its reserved tasks wait, and the admin site reports it as silent. So a parent
+process runs the node as a child, which stops itself after a change, and the parent then starts another child.
 """
 
+import os
 import socket
+import subprocess
+import sys
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -15,13 +23,18 @@ from django.contrib.staticfiles.management.commands import runserver
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import OperationalError, connection
+from django.utils import autoreload
 
 from orbit_project.config.configuration import default_node_id
 from orbit_project.config.setting_values import Address
-from orbit_project.management.reloading import run_with_reloader
+from tasks_app.contract.stop_signals import request_stop, stop_signals
 
 DRAIN_SECONDS = 2.0  # Short, for quick reloads. Workers keep their running tasks and resume their sessions.
 PORT_MAX = 65_535
+
+# The exit status with which the child asks to be restarted. It must equal Django's, because while an app cannot be
+# imported, Django's own `runserver` runs in place of the parent or the child.
+RELOAD_STATUS = 3
 
 
 class Command(runserver.Command):
@@ -106,3 +119,44 @@ def _obstacle_to_work() -> str | None:
     finally:
         connection.close()
     return None
+
+
+def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], None]], None]) -> None:
+    """Runs `load` and then `serve` in a child process.
+
+    `serve` is given a function that starts the file watcher. It must call that after installing its SIGTERM handler.
+    """
+    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":
+        sys.exit(_run_children())
+    try:
+        autoreload.check_errors(load)()
+    except OperationalError:
+        raise  # No change to the code would bring the database back.
+    except Exception:
+        autoreload.run_with_reloader(autoreload.raise_last_exception)
+        return
+    changed = threading.Event()
+    watcher = threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True)
+    serve(watcher.start)
+    if changed.is_set():
+        sys.exit(RELOAD_STATUS)
+
+
+def _run_children() -> int:
+    environ = {**os.environ, autoreload.DJANGO_AUTORELOAD_ENV: "true"}
+    while True:
+        child = subprocess.Popen(autoreload.get_child_arguments(), env=environ, close_fds=False)  # noqa: S603
+        with stop_signals(child.terminate) as received:
+            status = child.wait()
+        if received:
+            return 0
+        if status != RELOAD_STATUS:
+            return status
+
+
+def _stop_on_change(changed: threading.Event) -> None:
+    try:
+        autoreload.get_reloader().run(threading.main_thread())
+    except SystemExit:  # This is how the watcher reports a change.
+        changed.set()
+        request_stop()

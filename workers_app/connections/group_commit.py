@@ -10,7 +10,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
@@ -19,10 +18,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tasks_app.shares import may_take
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
-Transaction = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequence[Result]]]
+type Transaction[Item, Result] = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequence[Result]]]
 
 
 def in_thread[Item, Result](work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction[Item, Result]:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from multiprocessing.connection import Connection, Pipe
 from typing import Protocol
 
+from orbit_sdk.contract.supervision import describe_exit
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.internals.python import start_resource_tracker
@@ -187,4 +188,4 @@ class Child:
         code = self._process.exitcode
         if code is None:
             return "ended with an unknown status"
-        return f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
+        return describe_exit(code)

@@ -18,17 +18,10 @@ def child() -> Iterator[Child]:
         yield started
 
 
-@pytest.mark.parametrize(
-    ("options", "delays", "after_stable_run"),
-    [
-        ({}, [0.5, 1, 2, 4, 8, 16, 30], [0.5, 1]),
-        ({"first_seconds": 1, "restarts_stable_at_once": True}, [1, 2, 4, 8, 16, 30, 30], [0, 1]),
-    ],
-)
-def test_a_process_that_ends_again_and_again_is_started_ever_later(options, delays, after_stable_run):
-    backoff = Backoff(**options)
-    assert [backoff.delay_after(3) for _ in delays] == delays
-    assert [backoff.delay_after(3600), backoff.delay_after(3)] == after_stable_run
+def test_the_delay_doubles_until_a_run_is_stable():
+    backoff = Backoff()
+    assert [backoff.delay_after(3) for _ in range(8)] == [0.5, 1, 2, 4, 8, 16, 30, 30]
+    assert [backoff.delay_after(3600), backoff.delay_after(3)] == [0.5, 1]
 
 
 def test_a_child_that_is_asked_to_stop_sees_its_link_close(child):

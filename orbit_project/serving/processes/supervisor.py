@@ -62,7 +62,7 @@ class Supervisor:
         return not self._has_failed
 
     async def _supervise(self, number: int, metrics: str) -> None:
-        backoff = Backoff(first_seconds=1.0, restarts_stable_at_once=True)
+        backoff = restart_backoff()
         was_ready = False
         while not self._stopping.is_set():
             started_at = time.monotonic()
@@ -159,6 +159,10 @@ class Supervisor:
             if child.hand_over(connection):
                 return
         self._waiting.append(connection)
+
+
+def restart_backoff() -> Backoff:
+    return Backoff(first_seconds=1.0, restarts_stable_at_once=True)
 
 
 @dataclass

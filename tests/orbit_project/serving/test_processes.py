@@ -14,6 +14,7 @@ import pytest
 from prometheus_client import ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 
+from orbit_project.serving.processes.supervisor import restart_backoff
 from orbit_sdk import Context, OrbitClient, SubmitTask, TaskState, Worker
 from tests.lifecycle_app.processes import Outside
 from tests.orbit_project.serving.conftest import RawConnection, head
@@ -202,3 +203,9 @@ def test_a_node_whose_processes_cannot_start_ends_with_an_error(start_orbit_serv
         assert orbit.server.process is not None
         assert orbit.server.process.wait(60) == 1
     assert "failed to start" in orbit.server.log_tail()
+
+
+def test_a_process_that_ends_again_and_again_is_started_ever_later() -> None:
+    backoff = restart_backoff()
+    assert [backoff.delay_after(3) for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
+    assert [backoff.delay_after(3600), backoff.delay_after(3)] == [0, 1]

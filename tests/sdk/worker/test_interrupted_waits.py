@@ -9,7 +9,7 @@ import time
 from contextlib import contextmanager
 from unittest.mock import Mock
 
-from orbit_sdk.contrib.celery.worker import program
+from orbit_sdk.contrib.celery.worker import main_thread
 from orbit_sdk.worker.running import processes
 
 WAIT_SECONDS = 0.3
@@ -38,8 +38,8 @@ def slow_signal_during_wait(rescue):
 
 
 def test_celery_worker_notices_that_it_has_stopped(monkeypatch, no_database):
-    monkeypatch.setattr(program, "SIGNAL_POLL_SECONDS", WAIT_SECONDS)
-    calls, is_needed = program.MainThread(), Mock(side_effect=[True, False])
+    monkeypatch.setattr(main_thread, "SIGNAL_POLL_SECONDS", WAIT_SECONDS)
+    calls, is_needed = main_thread.MainThread(), Mock(side_effect=[True, False])
 
     with slow_signal_during_wait(rescue=lambda: calls.call(list)):
         calls.serve(is_needed)

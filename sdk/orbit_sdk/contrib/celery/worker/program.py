@@ -6,16 +6,13 @@ The command keeps Celery's flags, signals and output, but what receives the task
 the project may have reconfigured logging.
 """
 
-import contextvars
 import logging
 import math
 import os
-import queue
 import re
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -31,7 +28,7 @@ from django.db import InterfaceError, OperationalError
 
 from orbit_sdk.contract.driver_errors import database_errors_in_one_line
 from orbit_sdk.contract.limits import NAME_LENGTH_MAX
-from orbit_sdk.contract.stop_signals import SIGNAL_POLL_SECONDS, STOP_SIGNALS, DuplicateFilter
+from orbit_sdk.contract.stop_signals import STOP_SIGNALS, DuplicateFilter
 from orbit_sdk.contrib.celery import internals, unsupported
 from orbit_sdk.contrib.celery.logfile import LogFile
 from orbit_sdk.contrib.celery.project import orbit_backend, this_process, this_worker
@@ -39,17 +36,16 @@ from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
 from orbit_sdk.contrib.celery.worker.database_wait import DatabaseWait
 from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 from orbit_sdk.contrib.celery.worker.loading import log_like_worker
+from orbit_sdk.contrib.celery.worker.main_thread import MainThread
 from orbit_sdk.contrib.django.management.commands import orbit
 from orbit_sdk.contrib.django.server.production import node_to_start, production_node
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, TaskLibrary
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.worker.databases.django_connections import fresh_connections
 from orbit_sdk.worker.internals.django import mark_as_from_command_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.stuck import WorkerStuck
-from orbit_sdk.worker.running.system.forks import guarded_forks
 from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.session.lease_clock import elapsed
@@ -390,31 +386,3 @@ class Stops:
             self._worker.join(DISCONNECT_SECONDS)
         finally:
             process_exit.exit_now(1)
-
-
-class MainThread:
-    """Runs calls in the main thread, where Celery runs `worker_ready` and the tasks of its solo pool."""
-
-    def __init__(self) -> None:
-        # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
-        self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]]] = queue.Queue()
-
-    def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        outcome: Future[Any] = Future()
-        self._calls.put((partial(contextvars.copy_context().run, function, *args), outcome))
-        return outcome.result()
-
-    def serve(self, is_needed: Callable[[], bool]) -> None:
-        while is_needed():
-            try:
-                # The timeout lets this thread handle signals and ask `is_needed` again.
-                function, outcome = self._calls.get(timeout=SIGNAL_POLL_SECONDS)
-            except queue.Empty:
-                continue
-            try:
-                with guarded_forks(in_main_thread=True), fresh_connections():
-                    value = function()
-            except BaseException as error:  # `call` raises it in the thread that is waiting.
-                outcome.set_exception(error)
-            else:
-                outcome.set_result(value)

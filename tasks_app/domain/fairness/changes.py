@@ -57,8 +57,6 @@ class KeyChanges:
 
     @property
     def only_free_slots(self) -> bool:
-        if not self.queues:
-            return False
         has_new_work = any(queue.turns or queue.has_new_tasks for queue in self.queues.values())
         changes = (change for queue in self.queues.values() for change in queue.keys.values())
         return not has_new_work and all(change.only_frees_slots for change in changes)

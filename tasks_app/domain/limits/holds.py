@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits.quotas import lock_queues
+from tasks_app.domain.limits.quotas import lock_queue_rows
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import HOLD_MS_MAX
 from tasks_app.rules.attempt_items import Hold, Snooze
@@ -38,7 +38,7 @@ class Holds:
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
         """`lock` names all queues that the transaction updates."""
-        lock_queues(tx, lock)
+        lock_queue_rows(tx, lock)
         statements: list[Query] = []
         for (queue_id, key), until in self._until.items():
             # `keys_held_until` tells claims that they must read the gates of this queue's keys.

@@ -158,7 +158,7 @@ def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
     return full() if only_unfinished_rises else RunningLimit()
 
 
-def lock_queues(tx: Tx, queue_ids: Collection[str]) -> None:
+def lock_queue_rows(tx: Tx, queue_ids: Collection[str]) -> None:
     """Locks them in ID order, to avoid deadlocks."""
     queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({placeholders(queue_ids)})"
     tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(queue_ids))

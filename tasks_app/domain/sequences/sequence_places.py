@@ -148,16 +148,10 @@ class SequenceRoom:
         if parent_id is None:
             return Room(in_queue=0, in_application=0)
         if parent_id not in self._waiting:
-            self._waiting[parent_id] = self._count_behind_ancestors(parent_id)
+            self._waiting[parent_id] = [row for sequence in _sequences_of(parent_id) for row in self._count(sequence)]
         counts = self._waiting[parent_id]
         in_queue = sum(count for queue_id, count in counts if queue_id == submission.request.queue_id)
         return Room(in_queue, sum(count for _, count in counts))
-
-    def _count_behind_ancestors(self, parent_id: str) -> list[tuple[str, int]]:
-        counts: list[tuple[str, int]] = []
-        for sequence in _sequences_of(parent_id):
-            counts += self._count(sequence)
-        return counts
 
     def _count(self, sequence: str) -> list[tuple[str, int]]:
         rows = self._tx.rows(

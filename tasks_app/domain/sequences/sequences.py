@@ -121,18 +121,12 @@ class Changes:
 def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
     sequence.head_id = place.task_id
     sequence.head_position = place.position
+    is_halted = not is_still_running and head is not None and head.state is TaskState.FAILED
+    sequence.halted_at = (sequence.halted_at or tx.now_us) if is_halted else None
     if is_still_running:
         sequence.recheck_at = tx.now_us + overlaps.RECHECK_US
-        sequence.halted_at = None
-    elif head is None:
-        sequence.recheck_at = tx.now_us
-        sequence.halted_at = None
-    elif head.state is TaskState.FAILED:
-        sequence.recheck_at = None
-        sequence.halted_at = sequence.halted_at or tx.now_us
     else:
-        sequence.recheck_at = None
-        sequence.halted_at = None
+        sequence.recheck_at = tx.now_us if head is None else None
 
 
 def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Changes) -> set[str]:

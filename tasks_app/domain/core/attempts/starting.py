@@ -17,7 +17,7 @@ from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.queue_limits import QueueLimits
-from tasks_app.domain.limits.quotas import lock_queues
+from tasks_app.domain.limits.quotas import lock_queue_rows
 from tasks_app.domain.limits.start_limits import StartLimits
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
 from tasks_app.domain.workflows.steps import StartingSteps
@@ -197,6 +197,6 @@ def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
         # Queues must be locked before applications, but the last flush locks applications before `spend` updates
         # queues.
         ledger.flush(is_last=False)
-        lock_queues(ledger.tx, queues_to_spend_from | ledger.changed_queues)
+        lock_queue_rows(ledger.tx, queues_to_spend_from | ledger.changed_queues)
     ledger.flush()
     batch.limits.spend(ledger.tx)

@@ -114,26 +114,15 @@ def assign_tasks(
         _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
         capacity.subtract(task)
         isolation.note_assigned(task)
-        _note_keyless_turn(ledger, task, capacity)
-        assigned.append(_marked_with_limits(offer, capacity))
+        if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
+            ledger.keys.note_claim(task.queue_id, None)  # The tasks without a fairness key take turns like one key.
+        assigned.append(replace(offer, is_limited=True) if capacity.limits.is_limited(task) else offer)
     return assigned
 
 
 def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]:
     tasks = [offer.task for offer in offers if not offer.task.is_past_deadline(ledger.tx.now_us)]
     return late_attempts.waiting_for_earlier_run(ledger.tx, tasks) | earlier_runs.must_wait(ledger, tasks)
-
-
-def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:
-    """The tasks without a fairness key take turns like one key."""
-    if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
-        ledger.keys.note_claim(task.queue_id, None)
-
-
-def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
-    if capacity.limits.is_limited(offer.task):
-        offer = replace(offer, is_limited=True)
-    return offer
 
 
 def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:

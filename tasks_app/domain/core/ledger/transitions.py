@@ -88,7 +88,7 @@ class Ledger:
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []
-        self._failed: list[str] = []
+        self._failed: list[str] = []  # for the watches of failures
         self._no_longer_unknown: list[str] = []
         self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
         self._tag_rows: dict[str, dict[str, Any]] = {}
@@ -123,10 +123,7 @@ class Ledger:
         columns = _columns_of_move(task, to, changes)
         if to in FINAL_STATES:
             columns["finished_at"] = self.tx.now_us
-            self.sequences.note_end(task, to)
-            self._note_end_in_tags(task, to)
-            self._notify_parent(task)
-            self._note_for_failure_watches(task, to, columns)
+            self._note_end(task, to, columns)
         if to in FINAL_STATES or to is TaskState.UNKNOWN:
             key = (task.queue_id, task.handler_ref)
             self._ended.append(Ended(key, task.task_id, to, task.attempts, columns.get("error_code")))
@@ -392,15 +389,12 @@ class Ledger:
         inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
         return True
 
-    def _note_end_in_tags(self, task: TaskRow, to: TaskState) -> None:
+    def _note_end(self, task: TaskRow, to: TaskState, columns: Mapping[str, Any]) -> None:
+        self.sequences.note_end(task, to)
         if task.tags is not None:
             self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
-
-    def _notify_parent(self, task: TaskRow) -> None:
         if task.parent_task_id is not None:
             self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
-
-    def _note_for_failure_watches(self, task: TaskRow, to: TaskState, columns: Mapping[str, Any]) -> None:
         if to in states.REPLAYABLE and not columns.get("superseded_by"):
             self._failed.append(task.task_id)
 

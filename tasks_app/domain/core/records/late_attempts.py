@@ -9,6 +9,7 @@ Most late attempts must stop at once. A Celery task may continue if nothing woul
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
+from itertools import batched
 
 from django.conf import settings
 from django.db.models import F
@@ -139,8 +140,7 @@ def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
 
 def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
     last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
-    id_list = list(task_ids)
-    batches = (id_list[start : start + _TASKS_PER_READ] for start in range(0, len(id_list), _TASKS_PER_READ))
+    batches = batched(task_ids, _TASKS_PER_READ, strict=False)
     return [attempt for batch in batches for attempt in last.filter(task_id__in=batch)]
 
 

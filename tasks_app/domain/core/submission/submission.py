@@ -111,9 +111,7 @@ def _accept_with_retries(
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
-        except KeyTaken:
-            continue
-        except ClaimFailed:
+        except KeyTaken, ClaimFailed:
             continue
         except registry.Unregistered as missing:
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)

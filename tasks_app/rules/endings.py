@@ -1,6 +1,6 @@
 """Decides the next state of a RUNNING task when its attempt reports an outcome or its lease expires.
 
-`ending_of` implements the table in docs/reference/task-states.md.
+`ruling_of` implements the table in docs/reference/task-states.md.
 """
 
 from dataclasses import dataclass, replace
@@ -55,7 +55,7 @@ class Running:
 
 
 @dataclass(frozen=True)
-class Ending:
+class Ruling:
     """The task's next state and what goes with it. This is not the stored ending that follow-up tasks read.
 
     `invalid` means that the report is not allowed in the task's situation: nothing changes and the attempt continues.
@@ -83,7 +83,7 @@ def stop_reason(running: Running, now_us: int) -> StopReason:
     return StopReason.NOTHING
 
 
-def ending_of(
+def ruling_of(
     running: Running,
     report: Report,
     *,
@@ -93,7 +93,7 @@ def ending_of(
     retryable: bool = True,
     retry_requested: bool = False,
     retry_after_ms: int | None = None,
-) -> Ending:
+) -> Ruling:
     """The last three arguments apply to a FAILED report. `random_unit` (0 to 1) sets the jitter."""
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
@@ -125,16 +125,16 @@ def ending_of(
     return _lease_ended(running, reason, now_us, max_losses, random_unit)
 
 
-def _waiting(running: Running, reason: StopReason) -> Ending:
+def _waiting(running: Running, reason: StopReason) -> Ruling:
     if reason is StopReason.CANCEL:
         return _end(TaskState.CANCELED, AttemptState.WAITING, running.losses)
     if reason is StopReason.DEADLINE:
         return _end(TaskState.EXPIRED, AttemptState.WAITING, running.losses)
-    return Ending(TaskState.SCHEDULED, AttemptState.WAITING, EventType.WAITING, running.losses)
+    return Ruling(TaskState.SCHEDULED, AttemptState.WAITING, EventType.WAITING, running.losses)
 
 
-def _invalid(running: Running) -> Ending:
-    return Ending(TaskState.RUNNING, AttemptState.RUNNING, None, running.losses, invalid=True)
+def _invalid(running: Running) -> Ruling:
+    return Ruling(TaskState.RUNNING, AttemptState.RUNNING, None, running.losses, invalid=True)
 
 
 _ATTEMPT_WITH_OPEN_STEP = {
@@ -144,7 +144,7 @@ _ATTEMPT_WITH_OPEN_STEP = {
 }
 
 
-def _with_open_step(running: Running, report: Report, reason: StopReason) -> Ending:
+def _with_open_step(running: Running, report: Report, reason: StopReason) -> Ruling:
     """Makes the task UNKNOWN, regardless of its retry mode, because nobody knows if the open step took effect.
 
     SUCCEEDED and WAITING are invalid while a step is open, and so is CANCELED if the attempt was not asked to stop.
@@ -157,7 +157,7 @@ def _with_open_step(running: Running, report: Report, reason: StopReason) -> End
     return _end(TaskState.UNKNOWN, state, losses, error_code=STEP_UNKNOWN)
 
 
-def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: float) -> Ending:
+def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: float) -> Ruling:
     if reason is StopReason.NOTHING:
         return _invalid(running)
     if reason is StopReason.CANCEL:
@@ -170,7 +170,7 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
     return _end(TaskState.FAILED, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
 
 
-def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
+def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ruling:
     is_orderly = _is_orderly_stop(running, reason)
     losses = running.losses if is_orderly else running.losses + 1
     is_safe_to_repeat = running.retry.mode == RetryMode.SAFE or running.is_atomic
@@ -219,13 +219,13 @@ def _next_attempt_at(
 
 def _retry(
     running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
-) -> Ending:
+) -> Ruling:
     """A SAFE task with a reconcile function becomes UNKNOWN instead, until its work is found to have had no effect."""
     if running.has_reconcile and running.retry.mode == RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY
-    return Ending(state, attempt_state, EventType.RETRY_SCHEDULED, losses, error_code=error_code, retry_at=at)
+    return Ruling(state, attempt_state, EventType.RETRY_SCHEDULED, losses, error_code=error_code, retry_at=at)
 
 
-def _end(state: TaskState, attempt_state: AttemptState, losses: int, *, error_code: str | None = None) -> Ending:
-    return Ending(state, attempt_state, EventType(state.value), losses, error_code=error_code)
+def _end(state: TaskState, attempt_state: AttemptState, losses: int, *, error_code: str | None = None) -> Ruling:
+    return Ruling(state, attempt_state, EventType(state.value), losses, error_code=error_code)

@@ -24,7 +24,7 @@ from tasks_app.admin.tasks.task_summary import error_summary, run_time_text, sta
 from tasks_app.contract import celery_calls
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.workflows import step_records
-from tasks_app.domain.workflows.step_records import Entry, Kind
+from tasks_app.domain.workflows.step_records import Activity, Kind
 from tasks_app.instants import from_datetime
 from tasks_app.models import Attempt, Child, Event, Task, TaskLog
 from tasks_app.states import EventType, TaskState
@@ -103,7 +103,7 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
     # `awaited_signals`, to tell a signal wait from a sleep.
     entries_by_record = {
         record.name: entry
-        for entry in step_records.entries(task, awaited_signals=[])
+        for entry in step_records.activities(task, awaited_signals=[])
         for record in (entry.first, entry.last)
         if record is not None and entry.kind is not Kind.STEP
     }
@@ -113,7 +113,7 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
     return {"page": page, "rows": rows, "is_pruned": is_pruned}
 
 
-def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
+def _describe(event: Event, entries_by_record: Mapping[str, Activity], *, may_read: bool) -> tuple[str, str]:
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in entries_by_record:
@@ -145,7 +145,7 @@ def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read:
     return str(_EVENT_LABELS.get(event.type, event.type)), " · ".join(str(detail) for detail in details if detail)
 
 
-def _entry_label(entry: Entry, record_name: str) -> str:
+def _entry_label(entry: Activity, record_name: str) -> str:
     is_first = record_name == entry.first.name
     if entry.kind is Kind.EXCEPTION:
         # The first record says that the task caught the exception. A second is added if the exception later ends the

@@ -31,7 +31,7 @@ from tasks_app.domain.controls import run_now
 from tasks_app.domain.inquiries.status import is_being_checked
 from tasks_app.domain.unknown import reported_loss
 from tasks_app.domain.workflows import step_records
-from tasks_app.domain.workflows.step_records import Entry, Kind
+from tasks_app.domain.workflows.step_records import Activity, Kind
 from tasks_app.instants import duration_text
 from tasks_app.models import Attempt, AuditEntry, Step, Task, Wait
 from tasks_app.rules.restores import RESTORED
@@ -87,7 +87,7 @@ class Row:
 class _Item(NamedTuple):
     attempt: int
     record_number: int = 0  # of the entry's first record; 0 sorts an attempt before its entries
-    entry: Entry | None = None
+    entry: Activity | None = None
 
 
 class Timeline:
@@ -158,8 +158,8 @@ class Timeline:
         return self._wait is not None and self.task.state == TaskState.SCHEDULED
 
     @cached_property
-    def _entries(self) -> list[Entry]:
-        return step_records.entries(self.task, self._awaited_signals)
+    def _entries(self) -> list[Activity]:
+        return step_records.activities(self.task, self._awaited_signals)
 
     @cached_property
     def _attempts(self) -> dict[int, Attempt]:
@@ -238,7 +238,7 @@ class Timeline:
         address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
         row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
 
-    def _entry_row(self, entry: Entry) -> Row:
+    def _entry_row(self, entry: Activity) -> Row:
         builders = {
             Kind.STEP: self._step_row,
             Kind.SLEEP: self._sleep_row,
@@ -253,7 +253,7 @@ class Timeline:
             row.start, row.end = (self.task.created_at, row.end) if continues else (None, None)
         return row
 
-    def _step_row(self, entry: Entry) -> Row:
+    def _step_row(self, entry: Activity) -> Row:
         step = entry.first
         if step.state == StepState.OPEN and self.task.state == TaskState.RUNNING:
             return Row("step", entry.name, _("Running"), "info", step.begun_at, self.end)
@@ -266,7 +266,7 @@ class Timeline:
             row.notes.append(_("Result entered by %(user)s") % {"user": step.decided_by})
         return row
 
-    def _exception_row(self, entry: Entry) -> Row:
+    def _exception_row(self, entry: Activity) -> Row:
         row = Row("step", entry.name, _("Failed"), "danger", entry.first.done_at)
         if entry.last is None:
             row.status, row.tone = _("Exception caught"), "warning"
@@ -277,13 +277,13 @@ class Timeline:
             row.error_address = document_address(self.task.task_id, "step", entry.first.step_id)
         return row
 
-    def _sleep_row(self, entry: Entry) -> Row:
+    def _sleep_row(self, entry: Activity) -> Row:
         row = self._pending("sleep", entry.name, entry.first.done_at, entry.until)
         if entry.until is not None and entry.until <= self.end:
             row.status, row.tone, row.end, row.notes = _("Completed"), "success", entry.until, []
         return row
 
-    def _signal_row(self, entry: Entry) -> Row:
+    def _signal_row(self, entry: Activity) -> Row:
         last, began_at = entry.last, entry.first.done_at
         if last is None:
             return self._pending("signal", entry.name, began_at, entry.until)
@@ -313,7 +313,7 @@ class Timeline:
             is_awaited = all(entry.first.attempt != attempt.number for entry in others)
         return attempt.finished_at if is_awaited else None
 
-    def _gather_row(self, entry: Entry) -> Row:
+    def _gather_row(self, entry: Activity) -> Row:
         name = entry.name or _("Child tasks")
         row = self._pending("gather", name, entry.first.done_at)
         if (finished_at := self._gathered_at(entry)) is not None:
@@ -325,7 +325,7 @@ class Timeline:
         row.address = children_address(entry.parent_id or self.task.task_id)
         return row
 
-    def _gathered_at(self, entry: Entry) -> datetime | None:
+    def _gathered_at(self, entry: Activity) -> datetime | None:
         """Returns when a gather ended, or None. Large results leave no last record, so the children give the time."""
         if entry.last is not None:
             return entry.last.done_at

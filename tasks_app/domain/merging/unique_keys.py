@@ -28,7 +28,7 @@ from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED, Policy, TaskState
 
-MARK_DIGITS: Final = 8
+SUFFIX_DIGITS: Final = 8
 # The parameter is the current time.
 _IS_ENDING: Final = (
     "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
@@ -187,12 +187,12 @@ def new_task_id(submission: Submission, now_us: int) -> str:
     task_id = ids.new_id(now_us)
     if submission.request.unique_key is None:
         return task_id
-    return task_id[:-MARK_DIGITS] + mark_of(submission.key)
+    return task_id[:-SUFFIX_DIGITS] + suffix_of(submission.key)
 
 
-def mark_of(idempotency_key: str) -> str:
+def suffix_of(idempotency_key: str) -> str:
     """Outboxes store these digits, so they must never change."""
-    return reference_of(idempotency_key)[:MARK_DIGITS]
+    return reference_of(idempotency_key)[:SUFFIX_DIGITS]
 
 
 def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str | None]) -> dict[str, _Task]:

@@ -30,7 +30,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.core.submission.outbox_requests import read_request, submission_of
 from tasks_app.domain.core.submission.submission import IfHeld, Submission, accept_some
-from tasks_app.domain.merging.unique_keys import MARK_DIGITS, mark_of, new_task_id
+from tasks_app.domain.merging.unique_keys import SUFFIX_DIGITS, new_task_id, suffix_of
 from tasks_app.domain.plans import firing
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.schedule import BadSchedule, due
@@ -63,7 +63,7 @@ class Entry(NamedTuple):
 
     @property
     def created_unique_task(self) -> bool:
-        return self.task_id.endswith(mark_of(self.key))
+        return self.task_id.endswith(suffix_of(self.key))
 
 
 def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
@@ -157,13 +157,13 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
     """
     by_mark: defaultdict[str, list[Entry]] = defaultdict(list)
     for entry in entries:
-        by_mark[entry.task_id[-MARK_DIGITS:]].append(entry)
+        by_mark[entry.task_id[-SUFFIX_DIGITS:]].append(entry)
     with_task_ids = []
     for entry in entries:
         if entry.task_id:
             with_task_ids.append(entry)
         else:
-            with_task_ids.append(_with_id_of_created_task(entry, by_mark[mark_of(entry.key)]))
+            with_task_ids.append(_with_id_of_created_task(entry, by_mark[suffix_of(entry.key)]))
     ids_with_creator = {entry.task_id for entry in with_task_ids if entry.created_unique_task}
 
     def has_joined(entry: Entry) -> bool:

@@ -21,7 +21,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.workflows import step_records, steps
 from tasks_app.domain.workflows.children import is_flow
-from tasks_app.domain.workflows.step_records import Entry, Kind
+from tasks_app.domain.workflows.step_records import Activity, Kind
 from tasks_app.instants import to_datetime
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import IdempotencyRecord, Operation, Step, Task
@@ -79,7 +79,7 @@ class Records:
         self.unsaved = _interrupted_gathers(task_id, self.all)
         self.all += self.unsaved
         self._entries = step_records.decode(self.all)
-        self._waits_by_signal: dict[str, list[Entry]] = {}
+        self._waits_by_signal: dict[str, list[Activity]] = {}
         for entry in self._entries:
             if entry.last is None:
                 continue
@@ -129,7 +129,7 @@ class Records:
     def number_of_signal(self, name: str) -> int:
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
-    def _ended_waits(self, name: str) -> list[Entry]:
+    def _ended_waits(self, name: str) -> list[Activity]:
         """Returns the entries that a correction of this signal replaces.
 
         These are the waits that received the signal. If none did, they are the last wait that timed out, and the signal

@@ -1,6 +1,6 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-`decode` groups the records into `Entry` objects, for display and replays. The SDK uses these names and results:
+`decode` groups the records into `Activity` objects, for display and replays. The SDK uses these names and results:
 
     NAME                      {"until": ...}, a sleep or the timeout of a signal wait; `wait_kind` says which
     NAME:over                 the signal wait NAME timed out
@@ -58,7 +58,7 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Activity:
     """One thing that the handler did. `first` is the record that began it, and `last` the one that ended it, if any."""
 
     kind: Kind
@@ -81,7 +81,7 @@ def wait_kind_of_old_worker(result: str | None) -> str | None:
     return WaitKind.SIGNAL.value if deadline["offset"] == "-00:01" else WaitKind.SLEEP.value
 
 
-def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
+def activities(task: Task, awaited_signals: list[str]) -> list[Activity]:
     if not task.steps:
         return []
     steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")
@@ -102,7 +102,7 @@ def conceal(steps: Iterable[Step]) -> None:
             entry.last.result = "null"
 
 
-def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
+def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Activity]:
     records = {step.name: step for step in steps}
     handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
     all_entries = [_entry(step, records, awaited_signals) for step in handler_records]
@@ -139,10 +139,10 @@ def _digest(name: str) -> str:
     return blake2b(name.encode(), digest_size=8).hexdigest()
 
 
-def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:
+def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Activity:
     if step.state == StepState.SIGNAL:
         signal = step.name.removeprefix(SIGNAL_PREFIX)
-        return Entry(Kind.SIGNAL, signal, step, step, signals=(signal,))
+        return Activity(Kind.SIGNAL, signal, step, step, signals=(signal,))
 
     entry = None
     if _SIGNAL_WAIT.fullmatch(step.name):
@@ -159,21 +159,21 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[
             entry = _sleep_or_signal_wait(step, members["until"], records, awaited_signals)
         elif members.keys() == {"parent", "children"}:
             entry = _gather(step, members, records)
-    return entry or Entry(Kind.STEP, step.name, step)
+    return entry or Activity(Kind.STEP, step.name, step)
 
 
-def _caught_exception(step: Step, records: Mapping[str, Step]) -> Entry | None:
+def _caught_exception(step: Step, records: Mapping[str, Step]) -> Activity | None:
     match json.loads(step.result or "null", parse_int=float):
         case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
             class_name = path.rpartition(".")[2]
             error = f"{class_name}: {message}" if message else class_name
-            return Entry(Kind.EXCEPTION, name, step, records.get(f"{step.name}:released"), error=error)
+            return Activity(Kind.EXCEPTION, name, step, records.get(f"{step.name}:released"), error=error)
     return None
 
 
 def _sleep_or_signal_wait(
     step: Step, until_text: str, records: Mapping[str, Step], awaited_signals: Collection[str]
-) -> Entry | None:
+) -> Activity | None:
     if _DEADLINE.fullmatch(until_text) is None:
         return None
     # A timeout is final: this wait ignores a signal that arrives after it.
@@ -182,16 +182,16 @@ def _sleep_or_signal_wait(
     is_old_signal_wait = step.wait_kind is None and (last is not None or step.name in awaited_signals)
     until = datetime.fromisoformat(until_text).astimezone(UTC)
     if step.wait_kind == WaitKind.SIGNAL or is_old_signal_wait:
-        return Entry(Kind.SIGNAL, step.name, step, last, until, signals=(step.name,))
-    return Entry(Kind.SLEEP, step.name, step, until=until)
+        return Activity(Kind.SIGNAL, step.name, step, last, until, signals=(step.name,))
+    return Activity(Kind.SLEEP, step.name, step, until=until)
 
 
-def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step]) -> Entry | None:
+def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step]) -> Activity | None:
     parent = _PARENT.fullmatch(members["parent"])
     if parent is None:
         return None
     digits = b64decode(members["children"], validate=True).hex()
-    return Entry(
+    return Activity(
         Kind.GATHER,
         name="" if _GENERATED_NAME.fullmatch(step.name) else step.name,
         first=step,
@@ -202,7 +202,7 @@ def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step])
     )
 
 
-def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
+def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Activity | None:
     match json.loads(step.result or "null", parse_int=float):
         case {"signals": [_, *_] as names, "until": str() | None as text}:
             signals = tuple(map(str, names))
@@ -217,7 +217,7 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
     if last is None and received:
         last = min(received, key=lambda signal: signal.number)
         signals = (last.name.removeprefix(SIGNAL_PREFIX),)
-    return Entry(Kind.SIGNAL, " / ".join(signals), step, last, until, signals=signals)
+    return Activity(Kind.SIGNAL, " / ".join(signals), step, last, until, signals=signals)
 
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:

@@ -38,7 +38,13 @@ def failed(world):
 
 
 def test_the_page_shows_each_wait_and_no_internal_name(failed, operator):
-    assert [entry.name for entry in step_records.entries(failed, [])] == ["ask", "paid", "paid", "yes / no", "yes / no"]
+    assert [entry.name for entry in step_records.activities(failed, [])] == [
+        "ask",
+        "paid",
+        "paid",
+        "yes / no",
+        "yes / no",
+    ]
     assert Records(failed.pk).signals() == {"paid": "1", "yes": None, "no": None}
     assert "yes / no" in text(operator.get(detail(failed)))
     assert "Step failed" in text(operator.get(detail(failed), {"tab": "events"}))

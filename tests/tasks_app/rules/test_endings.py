@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from tasks_app.rules.endings import (
     ATTEMPT_TIMEOUT,
     WORKER_LOST,
-    Ending,
     Report,
+    Ruling,
     Running,
     StopReason,
-    ending_of,
+    ruling_of,
     stop_reason,
 )
 from tasks_app.rules.retries import NEVER, RetryPolicy
@@ -38,8 +38,8 @@ def running(*, retry: RetryPolicy = SAFE, asked: StopReason = StopReason.NOTHING
     return replace(row, **values)
 
 
-def end(row: Running, report: Report, random_unit: float = 0.5, **retry: object) -> Ending:
-    return ending_of(row, report, now_us=NOW, max_losses=MAX_LOSSES, random_unit=random_unit, **retry)
+def end(row: Running, report: Report, random_unit: float = 0.5, **retry: object) -> Ruling:
+    return ruling_of(row, report, now_us=NOW, max_losses=MAX_LOSSES, random_unit=random_unit, **retry)
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,13 @@ from itertools import product
 
 import pytest
 
-from tasks_app.rules.endings import Report, Running, ending_of
+from tasks_app.rules.endings import Report, Running, ruling_of
 from tasks_app.rules.retries import NEVER, RetryPolicy
 
 RUNNING = Running(replace(RetryPolicy.safe(), mode="ON_REQUEST"), 1, 3, 0, None, None, cancel_requested=False)
 OBSTACLES = [{"cancel_requested": True}, {"deadline_at": 1}, {"has_open_step": True}, {"attempts": 3}]
 OTHERS = [{}, {"attempt_timeout_at": 1}, {"is_atomic": True}, {"has_reconcile": True}]
-end = partial(ending_of, now_us=5, max_losses=3, random_unit=0.5)
+end = partial(ruling_of, now_us=5, max_losses=3, random_unit=0.5)
 
 
 @pytest.mark.parametrize("report", Report)

@@ -43,7 +43,7 @@ from tasks_app.rules.attempt_items import (
     Result,
     error_json,
 )
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Report, Ruling, ruling_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
 _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
@@ -135,7 +135,7 @@ def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarati
 
 def _decide_ending(
     tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
-) -> Ending:
+) -> Ruling:
     """Returns how the attempt ends, and may open an inquiry. An expired lease has no `item`.
 
     Reading the worker's declaration takes a query, so a first decision is made without it.
@@ -143,7 +143,7 @@ def _decide_ending(
     assert row.attempt_id is not None
     report = Report.LEASE_ENDED if item is None else item.outcome
     decide = partial(
-        ending_of,
+        ruling_of,
         report=report,
         now_us=tx.now_us,
         max_losses=settings.ORBIT.max_losses,
@@ -178,7 +178,7 @@ def _may_have_waited(row: TaskRow) -> bool:
     return earlier_attempts > row.losses
 
 
-def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ending) -> bool:
+def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ruling) -> bool:
     """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
     if ending.retry_at is not None:
         # Only under ON_REQUEST has the task itself asked for the retry, knowing that its attempt had no effect.
@@ -186,7 +186,7 @@ def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ending) -> bool:
     return ending.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
 
 
-def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
+def _validation_error(tx: Tx, item: FinishItem, ending: Ruling) -> str | None:
     if ending.invalid and item.outcome is Report.CANCELED:
         return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
     if ending.invalid:
@@ -196,7 +196,7 @@ def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     return None
 
 
-def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
+def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ruling) -> None:
     if item.outcome is not Report.LEASE_ENDED:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
         tx.after_commit(lambda: recorder.ran((row.queue_id, row.handler_ref), run_seconds))
@@ -204,7 +204,7 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
         tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
-def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -> None:
+def _move_task(ledger: Ledger, row: TaskRow, ending: Ruling, item: FinishItem) -> None:
     may_wait = ending.event is EventType.WAITING  # A task that was canceled or has expired may not.
     if may_wait and (item.wait is not None or item.snooze is not None):
         waits.suspend(ledger, row, item)
@@ -222,7 +222,7 @@ def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -
         ledger.count_retry(row)
 
 
-def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
+def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ruling, item: FinishItem | None) -> None:
     error = _error_to_store(row, ending, item)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error.json, "error_code": error.code}
     if ending.state is TaskState.SUCCEEDED:
@@ -268,7 +268,7 @@ class StoredError(NamedTuple):
 _NO_ERROR = StoredError(None, None)
 
 
-def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> StoredError:
+def _error_to_store(row: TaskRow, ending: Ruling, item: FinishItem | None) -> StoredError:
     reported = _NO_ERROR
     if item is not None and item.error is not None:
         reported = StoredError(item.error_json(), item.error.code)

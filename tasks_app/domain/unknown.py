@@ -35,7 +35,7 @@ from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.limits import INQUIRY_OVERDUE_SECONDS
 from tasks_app.models import Attempt, AuditEntry, Inquiry, Step, Task
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, Report
+from tasks_app.rules.rulings import ATTEMPT_TIMEOUT, Report
 from tasks_app.states import AttemptState, Steps, StepState, TaskState
 
 PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.

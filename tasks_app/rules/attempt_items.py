@@ -14,7 +14,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from tasks_app.errors import OrbitError
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
 NO_TASK_ID: Final = ""  # the `task_id` until the connection fills it in

@@ -18,7 +18,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.workflows import trees
 from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.models import Event, Namespace, Task
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.admin.bulk import drawn, run_operations
 from tests.support.sdk.in_process import client_of
 from tests.support.sdk.relays import collected_database

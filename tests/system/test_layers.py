@@ -16,7 +16,7 @@ PURE = (
     "tasks_app/wire/strict_json.py",
     "tasks_app/rules/submission_request.py",
     "tasks_app/rules/retries.py",
-    "tasks_app/rules/endings.py",
+    "tasks_app/rules/rulings.py",
     "workers_app/claiming/scheduler.py",
     "workers_app/claiming/pacing.py",
     "workers_app/claiming/waitlists.py",

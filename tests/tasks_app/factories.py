@@ -49,8 +49,8 @@ from tasks_app.rules.attempt_items import (
     StepItem,
     Wait,
 )
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import SubmitRequest, digest
 from tasks_app.states import WAITING, Action, Policy, TaskState
 

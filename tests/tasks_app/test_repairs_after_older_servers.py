@@ -13,7 +13,7 @@ from tasks_app.domain.queries import event_feed
 from tasks_app.domain.upkeep import checks
 from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.models import CountPart, Ending, Erasure, Node, Queue, Task, TaskTag
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.support.domain.consistency import assert_sound

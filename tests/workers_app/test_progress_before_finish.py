@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, Result
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

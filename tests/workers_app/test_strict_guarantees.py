@@ -12,7 +12,7 @@ from django.conf import settings
 from tasks_app.domain.core.claims import yields
 from tasks_app.domain.core.claims.claims import EmptyReason, Offer
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Lane, TaskState
 from tests.support.server import ROOT
 from tests.tasks_app import factories as f

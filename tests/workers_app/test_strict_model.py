@@ -19,8 +19,8 @@ from tasks_app.domain.core.claims import claims, yields
 from tasks_app.domain.core.claims.values import Offer
 from tasks_app.domain.tenants import queues
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Lane, TaskState
 from tests.support.fixtures import empty_tables
 from tests.support.workers.strict_model import PureMachine

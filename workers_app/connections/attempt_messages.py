@@ -29,7 +29,7 @@ from tasks_app.rules.attempt_items import (
     StartItem,
     StepItem,
 )
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues

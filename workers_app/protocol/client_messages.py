@@ -45,8 +45,8 @@ from tasks_app.rules.attempt_items import (
     StepItem,
     Wait,
 )
-from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Call, Reply
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding, Policy
 from tasks_app.wire.strict_json import JsonNode, error_of, is_strict, parse_document, parse_leniently, refusal, storable
 from workers_app.protocol.closing import ProtocolError

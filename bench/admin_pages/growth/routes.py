@@ -19,7 +19,7 @@ from tasks_app.domain.reports import statistics
 from tasks_app.instants import to_datetime
 from tasks_app.limits import LIST_SCAN_ROWS
 from tasks_app.models import Namespace, Task
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import UNFINISHED, TaskState
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant

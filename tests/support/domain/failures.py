@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tasks_app.errors import InvalidArgument
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 

@@ -9,7 +9,7 @@ from tasks_app.domain.webhooks.deliveries import deliver, due
 from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.models import Webhook
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.tasks_app.factories import SECOND, Tenant, finish, now, run_one, submit
 
 ANNA = Operator("anna", frozenset({Right.MANAGE_WEBHOOKS.value}))

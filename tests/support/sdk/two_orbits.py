@@ -25,8 +25,8 @@ from tasks_app.domain.workflows import children
 from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import Inquiry
 from tasks_app.rules.attempt_items import Answer, Declaration, ErrorReport, StartItem, StepEvent, Wait
-from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Reply, Respondent
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding
 from tests.tasks_app import factories as f
 

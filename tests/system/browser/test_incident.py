@@ -7,8 +7,8 @@ import pytest
 
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.models import Task
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.support.admin.bulk import run_operations
 from tests.system.browser.refreshing import hold_refreshes

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tasks_app.models import Credential
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.admin.bulk import run_operations
 from tests.tasks_app.admin.world import TASKS, World, address, detail, task
 from tests.tasks_app.factories import finish, rows_of

@@ -12,7 +12,7 @@ from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import PermissionDenied
 from tasks_app.models import Attempt, AuditEntry, Event
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.admin.operators import tied
 from tests.tasks_app.admin.world import BOSS, World, address, detail, form_of, pages, send, task, text, url
 from tests.tasks_app.factories import finish, renew, set_quotas, step

@@ -15,7 +15,7 @@ from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import PAYLOAD_BYTES_MAX, SIGNAL_PAYLOAD_BYTES_MAX
 from tasks_app.models import AuditEntry, Step, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Steps
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

@@ -29,8 +29,8 @@ from tasks_app.domain.workflows.inheritance import Edits, SignalCorrection
 from tasks_app.instants import to_datetime
 from tasks_app.models import Event, IdempotencyRecord, OperatorTenant, Step, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.tasks_app import factories
 from tests.tasks_app.admin import workflows

@@ -26,8 +26,8 @@ from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.models import Application, Credential, FairnessKey, Handler, Namespace, Plan, Queue, Task, Webhook
 from tasks_app.rules.attempt_items import Hold, StepEvent
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tasks_app.wire.strict_json import parse_document
 from tests.support.domain.snoozes import snooze

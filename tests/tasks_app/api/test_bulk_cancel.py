@@ -13,7 +13,7 @@ from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.workflows import children, trees
 from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.models import AuditEntry, Task
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Action, TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.instants import format_rfc3339
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.domain.retention import finished, prune
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks

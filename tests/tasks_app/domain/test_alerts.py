@@ -23,7 +23,7 @@ from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import Inquiry, Observation
 from tasks_app.rules.attempt_items import error_json
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import EventType, TaskState
 from tests.support.alerts import age_alerts, alerting, link_in, lose_with_reconcile, mailing
 from tests.support.certificates import CertificateAuthority

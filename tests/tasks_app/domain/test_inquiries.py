@@ -24,9 +24,9 @@ from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_task
 from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import AuditEntry, Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, Answer, Declaration, ErrorReport, StartItem, StepEvent, StepItem
-from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Call
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding, InquiryKind, TaskState
 from tests.support.domain.inquiries import ATOMIC, RECONCILES, Worker, let_pass
 from tests.tasks_app import factories as f

@@ -17,7 +17,7 @@ from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.upkeep import rechecks
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, make_tenant

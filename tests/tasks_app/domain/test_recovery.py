@@ -34,8 +34,8 @@ from tasks_app.errors import FailedPrecondition, InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task, TaskTag
 from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
-from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Reply, Respondent
+from tasks_app.rules.rulings import Report
 from tasks_app.runtime.readiness import DatabaseHeld
 from tasks_app.states import UNFINISHED, Finding
 from tasks_app.states import TaskState as S

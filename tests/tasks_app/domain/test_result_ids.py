@@ -10,7 +10,7 @@ from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.webhooks.deliveries import result_id_of
 from tasks_app.models import Task
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.domain.webhooks import end
 from tests.tasks_app.factories import submit
 

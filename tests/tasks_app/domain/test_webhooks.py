@@ -18,7 +18,7 @@ from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime
 from tasks_app.models import Webhook
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.api import Api
 from tests.support.domain.webhooks import ANNA, deliver_due, end, make, time_passes
 from tests.support.fixtures import RunningOrbit

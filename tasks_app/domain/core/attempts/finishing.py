@@ -43,7 +43,7 @@ from tasks_app.rules.attempt_items import (
     Result,
     error_json,
 )
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Report, Ruling, ruling_of
+from tasks_app.rules.rulings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Report, Ruling, ruling_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
 _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)

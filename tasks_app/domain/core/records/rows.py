@@ -19,8 +19,8 @@ from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, fir
 from tasks_app.instants import NEVER_AT, US_PER_MS
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
-from tasks_app.rules.endings import Running
 from tasks_app.rules.retries import RetryPolicy, mode_of
+from tasks_app.rules.rulings import Running
 from tasks_app.states import Lane, Steps, TaskState
 
 

@@ -14,7 +14,7 @@ from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.errors import AlreadyExists, FailedPrecondition, NotFound, OrbitError, QueueFull
 from tasks_app.models import Step, Task
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import dead_letters

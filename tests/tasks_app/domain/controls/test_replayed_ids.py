@@ -7,7 +7,7 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls.relayed_cancels import cancel_for_relay
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict, NotFound, RevisionConflict
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.domain.dead_letters import replay, undo
 from tests.support.domain.failures import failed

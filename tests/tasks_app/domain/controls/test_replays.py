@@ -22,7 +22,7 @@ from tasks_app.errors import (
     Unauthenticated,
 )
 from tasks_app.models import ActorKind
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together

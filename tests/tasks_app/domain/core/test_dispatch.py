@@ -10,7 +10,7 @@ from tasks_app.domain.core.claims import reservation
 from tasks_app.domain.core.claims.claims import EmptyReason
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, ReleaseItem, StartItem
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.consistency import assert_sound

@@ -13,7 +13,7 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.retention.kind import US_PER_DAY
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.models import Ending, Erasure, FailureWatch
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of

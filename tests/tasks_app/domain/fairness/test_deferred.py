@@ -14,7 +14,7 @@ from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, keys_of
 from tests.support.domain.query_costs import statements
 from tests.support.domain.servers import Server, servers  # noqa: F401

@@ -16,8 +16,8 @@ from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import fairness_keys, rechecks
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.endings import Report
 from tasks_app.rules.key_choice import share_of
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.domain.fairness_keys import claim_keys, keys_of
 from tests.support.domain.servers import servers  # noqa: F401

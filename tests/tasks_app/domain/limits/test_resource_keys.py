@@ -20,7 +20,7 @@ from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import rechecks
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.models import Task
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.runtime import hints
 from tasks_app.states import HOLDS_RESOURCE_KEY, Lane, TaskState
 from tests.support.domain.claims import race_after

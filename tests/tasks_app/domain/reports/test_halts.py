@@ -2,7 +2,7 @@
 
 from tasks_app.domain.reports import halts
 from tasks_app.models import SequencePlace
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories
 
 

@@ -9,7 +9,7 @@ from tasks_app.domain.retention import is_behind, kinds, run
 from tasks_app.instants import process_now_us
 from tasks_app.observability import tallies
 from tasks_app.observability.tallies import MINUTE_US
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import EventType
 from tests.tasks_app.factories import SECOND, Tenant, finish, make_tenant, now, rows_of, run_one, submit
 

@@ -25,7 +25,7 @@ from tasks_app.domain.retention import Retention, pacing
 from tasks_app.domain.retention.pacing import rows_of_next_read
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import ActorKind, AuditEntry, Operation
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.domain.plans import definition
 from tests.support.domain.retention import DAY, count, finished, prune, upgrade
 from tests.support.domain.retention import in_days as in_days

@@ -18,7 +18,7 @@ from tasks_app.domain.recovery.period import has_lost
 from tasks_app.domain.retention import batches, kind, succeeded_tasks
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import AuditEntry
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.domain import webhooks
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
 from tests.support.domain.retention import in_days as in_days

@@ -11,8 +11,8 @@ from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.models import Attempt, Task, TaskSequence
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import NEVER
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.dead_letters import dismiss, replay

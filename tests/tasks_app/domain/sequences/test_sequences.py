@@ -16,7 +16,7 @@ from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.domain.workflows.trees import Cancel, cancel_tasks
 from tasks_app.errors import FailedPrecondition, InvalidArgument, QueueFull
 from tasks_app.models import SequencePlace, Task, TaskSequence
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState as S
 from tests.support.database_proxy import Loss, When
 from tests.support.domain import plans

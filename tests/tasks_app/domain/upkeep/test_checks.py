@@ -15,7 +15,7 @@ from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.tasks_app import books, factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import (

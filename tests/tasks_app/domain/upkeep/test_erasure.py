@@ -12,7 +12,7 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.models import Erasure, Event
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

@@ -17,7 +17,7 @@ from tasks_app.domain.reports import statistics
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.observability import telemetry
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tests.support.domain.observation import look_again, queue_with
 from tests.support.domain.plans import come_due, make
 from tests.support.metrics_token import SCRAPER

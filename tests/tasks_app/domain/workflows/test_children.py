@@ -20,7 +20,7 @@ from tasks_app.domain.workflows import children
 from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer, Wait
-from tasks_app.rules.endings import Report
+from tasks_app.rules.rulings import Report
 from tasks_app.runtime import hints
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

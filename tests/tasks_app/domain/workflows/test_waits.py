@@ -12,8 +12,8 @@ from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConfl
 from tasks_app.limits import HORIZON_MS_MAX, STEPS_MAX
 from tasks_app.observability.telemetry import SIGNALS
 from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepItem
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import UNFINISHED, TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.tasks_app import factories as f

@@ -11,8 +11,8 @@ from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result, StepEvent
-from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.consistency import assert_sound

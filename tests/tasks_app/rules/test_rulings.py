@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.rules.endings import (
+from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.rulings import (
     ATTEMPT_TIMEOUT,
     WORKER_LOST,
     Report,
@@ -16,7 +17,6 @@ from tasks_app.rules.endings import (
     ruling_of,
     stop_reason,
 )
-from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import TRANSITIONS, AttemptState, RetryMode, TaskState
 
 NOW = 1_800_000_000_000_000

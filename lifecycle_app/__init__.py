@@ -19,6 +19,4 @@
     imported      inserted directly into the database, as a row without an intent; *adoption* creates the intent
     legacy        a storage node that uses the old protocol, whose messages have no operation id, or an intent whose
                   reports may therefore lack one
-
-Entry, command and tombstone have nothing to do with the outbox here.
 """

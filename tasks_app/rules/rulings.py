@@ -56,7 +56,7 @@ class Running:
 
 @dataclass(frozen=True)
 class Ruling:
-    """The task's next state and what goes with it. This is not the stored ending that follow-up tasks read.
+    """The task's next state and what goes with it.
 
     `invalid` means that the report is not allowed in the task's situation: nothing changes and the attempt continues.
     `retry_at` is set exactly for a retry. `error_code` is Orbit's own reason; None leaves the worker's error as it was
@@ -98,9 +98,9 @@ def ruling_of(
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.
-        # If no attempt follows, the ledger opens an inquiry when it applies this ending.
-        ending = _lease_ended(running, reason, now_us, max_losses, random_unit)
-        return replace(ending, attempt_state=AttemptState.UNKNOWN) if report is Report.UNKNOWN else ending
+        # If no attempt follows, the ledger opens an inquiry when it applies this ruling.
+        ruling = _lease_ended(running, reason, now_us, max_losses, random_unit)
+        return replace(ruling, attempt_state=AttemptState.UNKNOWN) if report is Report.UNKNOWN else ruling
     if report is Report.UNKNOWN:
         return _end(TaskState.UNKNOWN, AttemptState.UNKNOWN, running.losses)
     if running.has_open_step:

@@ -1,6 +1,6 @@
 """Builds the Child tasks, Logs and Events tabs of a task's page.
 
-The SDK records every kind of entry as a step, and also its own bookkeeping, which `step_records` recognizes by name.
+The SDK records every kind of activity as a step, and also its own bookkeeping, which `step_records` recognizes by name.
 Their events would all read "Step completed", so the Events tab looks up what each record stands for.
 """
 
@@ -101,24 +101,24 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
     # Real steps are left out, because their events have the right labels. Only records from Orbit 1.0.0 need
     # `awaited_signals`, to tell a signal wait from a sleep.
-    entries_by_record = {
-        record.name: entry
-        for entry in step_records.activities(task, awaited_signals=[])
-        for record in (entry.first, entry.last)
-        if record is not None and entry.kind is not Kind.STEP
+    activities_by_record = {
+        record.name: activity
+        for activity in step_records.activities(task, awaited_signals=[])
+        for record in (activity.first, activity.last)
+        if record is not None and activity.kind is not Kind.STEP
     }
-    rows = [(event, *_describe(event, entries_by_record, may_read=may_read)) for event in page]
+    rows = [(event, *_describe(event, activities_by_record, may_read=may_read)) for event in page]
     # Every task's first event is ACCEPTED. If that is missing, retention has deleted the oldest events.
     is_pruned = events(task).values_list("type", flat=True).first() != EventType.ACCEPTED
     return {"page": page, "rows": rows, "is_pruned": is_pruned}
 
 
-def _describe(event: Event, entries_by_record: Mapping[str, Activity], *, may_read: bool) -> tuple[str, str]:
+def _describe(event: Event, activities_by_record: Mapping[str, Activity], *, may_read: bool) -> tuple[str, str]:
     data = json.loads(event.data or "{}")
     step = data.get("step")
-    if step in entries_by_record:
-        entry = entries_by_record[step]
-        return _entry_label(entry, step), entry.name
+    if step in activities_by_record:
+        activity = activities_by_record[step]
+        return _activity_label(activity, step), activity.name
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
     if step is not None and step_records.is_failed_try(step):
@@ -145,15 +145,15 @@ def _describe(event: Event, entries_by_record: Mapping[str, Activity], *, may_re
     return str(_EVENT_LABELS.get(event.type, event.type)), " · ".join(str(detail) for detail in details if detail)
 
 
-def _entry_label(entry: Activity, record_name: str) -> str:
-    is_first = record_name == entry.first.name
-    if entry.kind is Kind.EXCEPTION:
+def _activity_label(activity: Activity, record_name: str) -> str:
+    is_first = record_name == activity.first.name
+    if activity.kind is Kind.EXCEPTION:
         # The first record says that the task caught the exception. A second is added if the exception later ends the
         # attempt after all.
         return _("Exception caught") if is_first else _("Failed")
-    if entry.kind is Kind.GATHER:
+    if activity.kind is Kind.GATHER:
         return _("Child tasks submitted") if is_first else _("Child tasks finished")
-    if entry.kind is Kind.SLEEP:
+    if activity.kind is Kind.SLEEP:
         return _("Sleep started")
     return _("Signal wait started") if is_first else _("Signal wait timed out")
 

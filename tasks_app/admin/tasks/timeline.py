@@ -1,8 +1,8 @@
 """Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis.
 
-Each attempt is followed by the entries that it recorded. Some things leave no record, such as the start of a signal
+Each attempt is followed by the activities that it recorded. Some things leave no record, such as the start of a signal
 wait without a timeout. Their rows are inferred from the attempts and from the task's `Wait` row. A replay's inherited
-entries are cut off at its start. An attempt that asked for a retry is stored as WAITING with an error.
+activities are cut off at its start. An attempt that asked for a retry is stored as WAITING with an error.
 """
 
 import json
@@ -86,8 +86,8 @@ class Row:
 
 class _Item(NamedTuple):
     attempt: int
-    record_number: int = 0  # of the entry's first record; 0 sorts an attempt before its entries
-    entry: Activity | None = None
+    record_number: int = 0  # of the activity's first record; 0 sorts an attempt before its activities
+    activity: Activity | None = None
 
 
 class Timeline:
@@ -99,7 +99,7 @@ class Timeline:
     @cached_property
     def page(self) -> Any:
         items = [_Item(number) for number in range(1, self.task.attempts + 1)]
-        items += [_Item(entry.first.attempt, entry.first.number, entry) for entry in self._entries]
+        items += [_Item(activity.first.attempt, activity.first.number, activity) for activity in self._activities]
         items.sort(key=lambda item: (item.attempt, item.record_number))
         return Paginator(items, ROWS_PER_PAGE).get_page(self._page_number)
 
@@ -107,19 +107,19 @@ class Timeline:
     def rows(self) -> list[Row]:
         rows = []
         unplaced_children = {child.task_id: child for child in self.shown_children}
-        for number, _record_number, entry in self.page:
-            if entry is not None:
-                rows.append(self._entry_row(entry))
+        for number, _record_number, activity in self.page:
+            if activity is not None:
+                rows.append(self._activity_row(activity))
                 rows += [
                     self._child_row(unplaced_children.pop(child_id))
-                    for child_id in entry.child_ids
+                    for child_id in activity.child_ids
                     if child_id in unplaced_children
                 ]
             elif number in self._attempts:
                 rows += self._run_now_rows(number)
                 rows.append(self._attempt_row(self._attempts[number]))
         if not self.page.has_next():
-            gathered_ids = {child_id for entry in self._entries for child_id in entry.child_ids}
+            gathered_ids = {child_id for activity in self._activities for child_id in activity.child_ids}
             rows += self._unrecorded_waits()
             rows += [
                 self._child_row(child) for child in unplaced_children.values() if child.task_id not in gathered_ids
@@ -158,7 +158,7 @@ class Timeline:
         return self._wait is not None and self.task.state == TaskState.SCHEDULED
 
     @cached_property
-    def _entries(self) -> list[Activity]:
+    def _activities(self) -> list[Activity]:
         return step_records.activities(self.task, self._awaited_signals)
 
     @cached_property
@@ -238,7 +238,7 @@ class Timeline:
         address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
         row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
 
-    def _entry_row(self, entry: Activity) -> Row:
+    def _activity_row(self, activity: Activity) -> Row:
         builders = {
             Kind.STEP: self._step_row,
             Kind.SLEEP: self._sleep_row,
@@ -246,51 +246,53 @@ class Timeline:
             Kind.GATHER: self._gather_row,
             Kind.EXCEPTION: self._exception_row,
         }
-        row = builders[entry.kind](entry)
+        row = builders[activity.kind](activity)
         if row.start is not None and row.start < self.task.created_at:
             row.notes.append(_("Carried over from the original task"))
             continues = row.end is not None and row.end > self.task.created_at
             row.start, row.end = (self.task.created_at, row.end) if continues else (None, None)
         return row
 
-    def _step_row(self, entry: Activity) -> Row:
-        step = entry.first
+    def _step_row(self, activity: Activity) -> Row:
+        step = activity.first
         if step.state == StepState.OPEN and self.task.state == TaskState.RUNNING:
-            return Row("step", entry.name, _("Running"), "info", step.begun_at, self.end)
+            return Row("step", activity.name, _("Running"), "info", step.begun_at, self.end)
         if step.state == StepState.OPEN:
-            return Row("step", entry.name, _("Outcome unknown"), "warning", step.begun_at, self._stopped_at)
+            return Row("step", activity.name, _("Outcome unknown"), "warning", step.begun_at, self._stopped_at)
         # `begun_at` is set only for a step that must not run twice. Any other step is drawn as a single moment.
         start, end = (step.begun_at, step.done_at) if step.begun_at else (step.done_at, None)
-        row = Row("step", entry.name, _("Completed"), "success", start, end, result=self._result(step))
+        row = Row("step", activity.name, _("Completed"), "success", start, end, result=self._result(step))
         if step.decided_by:
             row.notes.append(_("Result entered by %(user)s") % {"user": step.decided_by})
         return row
 
-    def _exception_row(self, entry: Activity) -> Row:
-        row = Row("step", entry.name, _("Failed"), "danger", entry.first.done_at)
-        if entry.last is None:
+    def _exception_row(self, activity: Activity) -> Row:
+        row = Row("step", activity.name, _("Failed"), "danger", activity.first.done_at)
+        if activity.last is None:
             row.status, row.tone = _("Exception caught"), "warning"
             row.notes.append(_("Later attempts get this exception without running the step."))
         if self.may_read:
-            row.error = shortened(entry.error, ERROR_SHOWN_MAX)
+            row.error = shortened(activity.error, ERROR_SHOWN_MAX)
         if self.may_read and not self.task.is_sensitive:
-            row.error_address = document_address(self.task.task_id, "step", entry.first.step_id)
+            row.error_address = document_address(self.task.task_id, "step", activity.first.step_id)
         return row
 
-    def _sleep_row(self, entry: Activity) -> Row:
-        row = self._pending("sleep", entry.name, entry.first.done_at, entry.until)
-        if entry.until is not None and entry.until <= self.end:
-            row.status, row.tone, row.end, row.notes = _("Completed"), "success", entry.until, []
+    def _sleep_row(self, activity: Activity) -> Row:
+        row = self._pending("sleep", activity.name, activity.first.done_at, activity.until)
+        if activity.until is not None and activity.until <= self.end:
+            row.status, row.tone, row.end, row.notes = _("Completed"), "success", activity.until, []
         return row
 
-    def _signal_row(self, entry: Activity) -> Row:
-        last, began_at = entry.last, entry.first.done_at
+    def _signal_row(self, activity: Activity) -> Row:
+        last, began_at = activity.last, activity.first.done_at
         if last is None:
-            return self._pending("signal", entry.name, began_at, entry.until)
+            return self._pending("signal", activity.name, began_at, activity.until)
         if last.state != StepState.SIGNAL:  # The record that ended the wait is its timeout, not the signal.
-            return Row("signal", entry.name, _("Timed out"), "warning", began_at, entry.until)
-        row = Row("signal", entry.name, _("Received"), "success", last.done_at, result=self._result(last))
-        if last is entry.first:  # The signal is the entry's only record, so the start of the wait must be inferred.
+            return Row("signal", activity.name, _("Timed out"), "warning", began_at, activity.until)
+        row = Row("signal", activity.name, _("Received"), "success", last.done_at, result=self._result(last))
+        if (
+            last is activity.first
+        ):  # The signal is the activity's only record, so the start of the wait must be inferred.
             began_at = self._suspended_for(last)
         if began_at is not None and last.done_at is not None and began_at < last.done_at:
             row.start, row.end = began_at, last.done_at
@@ -308,35 +310,35 @@ class Timeline:
         else:
             # What an earlier attempt waited for is no longer stored. It was this signal if the attempt recorded no
             # other wait.
-            waits = (entry for entry in self._entries if entry.kind not in (Kind.STEP, Kind.EXCEPTION))
-            others = (entry for entry in waits if entry.first is not signal)
-            is_awaited = all(entry.first.attempt != attempt.number for entry in others)
+            waits = (activity for activity in self._activities if activity.kind not in (Kind.STEP, Kind.EXCEPTION))
+            others = (activity for activity in waits if activity.first is not signal)
+            is_awaited = all(activity.first.attempt != attempt.number for activity in others)
         return attempt.finished_at if is_awaited else None
 
-    def _gather_row(self, entry: Activity) -> Row:
-        name = entry.name or _("Child tasks")
-        row = self._pending("gather", name, entry.first.done_at)
-        if (finished_at := self._gathered_at(entry)) is not None:
+    def _gather_row(self, activity: Activity) -> Row:
+        name = activity.name or _("Child tasks")
+        row = self._pending("gather", name, activity.first.done_at)
+        if (finished_at := self._gathered_at(activity)) is not None:
             row.status, row.tone, row.end = _("Finished"), "success", finished_at
-        row.notes.append(_("Tasks: %(count)s") % {"count": len(entry.child_ids)})
-        if entry.matched_loosely:
+        row.notes.append(_("Tasks: %(count)s") % {"count": len(activity.child_ids)})
+        if activity.matched_loosely:
             row.tone = "warning"
             row.notes.append(_("A later attempt passed other UUIDs or timestamps, and got the results of these tasks."))
-        row.address = children_address(entry.parent_id or self.task.task_id)
+        row.address = children_address(activity.parent_id or self.task.task_id)
         return row
 
-    def _gathered_at(self, entry: Activity) -> datetime | None:
+    def _gathered_at(self, activity: Activity) -> datetime | None:
         """Returns when a gather ended, or None. Large results leave no last record, so the children give the time."""
-        if entry.last is not None:
-            return entry.last.done_at
+        if activity.last is not None:
+            return activity.last.done_at
         is_latest = not any(
-            other.kind is Kind.GATHER and other.first.number > entry.first.number for other in self._entries
+            other.kind is Kind.GATHER and other.first.number > activity.first.number for other in self._activities
         )
         if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
             return None
-        children = Task.objects.filter(task_id__in=entry.child_ids, namespace_id=self.task.namespace_id)
+        children = Task.objects.filter(task_id__in=activity.child_ids, namespace_id=self.task.namespace_id)
         totals = children.aggregate(unfinished=Count("pk", filter=Q(finished_at=None)), last=Max("finished_at"))
-        finished_at: datetime = totals["last"] or entry.first.done_at or self.end
+        finished_at: datetime = totals["last"] or activity.first.done_at or self.end
         return None if totals["unfinished"] or finished_at > self.end else finished_at
 
     def _pending(self, kind: str, name: str, start: datetime | None, until: datetime | None = None) -> Row:
@@ -350,9 +352,13 @@ class Timeline:
         if wait is None or not (self._is_suspended or self.has_ended):
             return
         # A signal that already has a row needs no second one, unless that row is of an earlier wait that timed out.
-        not_timed_out = (entry for entry in self._entries if entry.last is None or entry.last.state == StepState.SIGNAL)
-        recorded_signals = {name for entry in not_timed_out for name in entry.signals}
-        kinds = {entry.kind for entry in self._entries}
+        not_timed_out = (
+            activity
+            for activity in self._activities
+            if activity.last is None or activity.last.state == StepState.SIGNAL
+        )
+        recorded_signals = {name for activity in not_timed_out for name in activity.signals}
+        kinds = {activity.kind for activity in self._activities}
         for name in self._awaited_signals:
             if name not in recorded_signals:
                 yield self._pending("signal", name, self._stopped_at, wait.until)

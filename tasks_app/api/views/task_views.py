@@ -300,7 +300,7 @@ class Task(Endpoint):
         seen_revision = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         reveal = bool(self.query.flag("reveal"))
         task = reads.get(self.principal, task_id)
-        if reveal:
+        if reveal:  # A worker's credential receives sensitive payloads in offers anyway.
             self.principal.require(Action.WORKERS_CONSUME)
         reason = wait_reasons.explain(task_id) if task.state in WAITING else None
         document = documents.visible_task(self.principal, task, wait_reason=reason, reveal=reveal)

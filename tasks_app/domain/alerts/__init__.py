@@ -2,5 +2,5 @@
 
 A *problem* is something to alert about, and consists of *items*, such as tasks. An *incident* is a group of tasks that
 became UNKNOWN for the same cause. A *channel* is the row for one kind of problem, one namespace and one destination. A
-sender *claims* an alert on it (which is unrelated to claiming tasks), sends the alert, and *confirms* it.
+sender *claims* an alert on it so that no other sends it too, sends it, and *confirms* it.
 """

@@ -61,7 +61,7 @@ class UniqueKeys:
         return bool(self._newest)
 
     def receipt_to_join(self, submission: Submission, *, is_canceled: bool) -> Receipt | None:
-        """A call that arrives canceled joins no holder."""
+        """A call that arrives canceled joins no holder, because its cancel would end the task of other callers."""
         # After a restore has erased a task, the outbox resends every call that shared it, each with the task's id as
         # `recovered_id`. The first call creates the task again, and the others join it.
         recovered = self._tasks.get(submission.recovered_id or "")
@@ -180,7 +180,7 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
 
 
 def new_task_id(submission: Submission, now_us: int) -> str:
-    """A unique task's ID ends with a *mark*, a short hash of its idempotency key.
+    """A unique task's ID ends with a *suffix*, a short hash of its idempotency key.
 
     A recovery from a backup can thus tell which call created the task.
     """

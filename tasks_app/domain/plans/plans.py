@@ -244,6 +244,7 @@ def require_queue(principal: Principal, definition: PlanDefinition) -> None:
 
 
 def lock_namespace(namespace_id: str) -> Namespace:
+    """This lock is outside the usual order, so no transaction that accepts or runs tasks may take it."""
     return Namespace.objects.select_for_update().get(namespace_id=namespace_id)
 
 

@@ -73,6 +73,7 @@ def find(
     if not resource_keys:
         ready = ready.filter(resource=None)
     reserved = tasks.filter(state=TaskState.RESERVED, handler__in=handler_refs)
+    # Only this worker's running tasks count, or cron would pile up commands behind one long task.
     own_attempt = Attempt.objects.filter(pk=OuterRef("attempt_id"), worker_name=worker_name)
     running = tasks.filter(Exists(own_attempt), state=TaskState.RUNNING)
     postponed = _postponed_or_throttled(now_us).filter(queue_id__in=open_queues, handler__in=handler_refs)

@@ -6,7 +6,7 @@ before it recorded the receipt. So its task is recovered as well, and the relay 
 An entry's `position` is its place in the outbox, which shows the latest call of a debounce group.
 
 Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The task's ID ends
-with a few digits derived from the creator's idempotency key (`mark_of`, which is unrelated to the recovery's mark).
+with a few digits derived from the creator's idempotency key (`suffix_of`).
 
 The restored database has no record of the scheduled runs since the backup, so a server would treat them as missed, and
 could repeat them.
@@ -155,15 +155,15 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
 
     The outbox's order does not show which call that was, because relays do not keep that order.
     """
-    by_mark: defaultdict[str, list[Entry]] = defaultdict(list)
+    by_suffix: defaultdict[str, list[Entry]] = defaultdict(list)
     for entry in entries:
-        by_mark[entry.task_id[-SUFFIX_DIGITS:]].append(entry)
+        by_suffix[entry.task_id[-SUFFIX_DIGITS:]].append(entry)
     with_task_ids = []
     for entry in entries:
         if entry.task_id:
             with_task_ids.append(entry)
         else:
-            with_task_ids.append(_with_id_of_created_task(entry, by_mark[suffix_of(entry.key)]))
+            with_task_ids.append(_with_id_of_created_task(entry, by_suffix[suffix_of(entry.key)]))
     ids_with_creator = {entry.task_id for entry in with_task_ids if entry.created_unique_task}
 
     def has_joined(entry: Entry) -> bool:
@@ -172,13 +172,13 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
     return sorted(with_task_ids, key=has_joined)
 
 
-def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
+def _with_id_of_created_task(pending: Entry, candidates: Iterable[Entry]) -> Entry:
     """Returns the pending entry, with a task ID if the entry turns out to have created a unique task.
 
     A relay may have sent the creator without recording its receipt. The entries that joined the task still have its ID.
-    `marked` are the entries whose task ID ends with its mark. That can be chance, so the unique keys must match too.
+    The task IDs of `candidates` end with its suffix. That can be chance, so the unique keys must match too.
     """
-    for joined in marked:
+    for joined in candidates:
         scope = _unique_scope(pending)
         if scope is not None and scope == _unique_scope(joined):
             return pending._replace(task_id=joined.task_id)

@@ -3,7 +3,7 @@
 An operator can leave some records out with `Edits`. The original's records never change, so they still show what went
 wrong. Once-only steps and gathers survive every edit, and only a replay with `steps=False` repeats their work.
 
-An `Entry` is one step, wait or gather, with the `first` and the `last` of its records. It is not an outbox entry.
+An `Activity` is one step, wait or gather, with the `first` and the `last` of its records.
 """
 
 import json
@@ -78,13 +78,13 @@ class Records:
         self.all = list(Step.objects.filter(task_id=task_id, state__in=steps.FINISHED).order_by("number"))
         self.unsaved = _interrupted_gathers(task_id, self.all)
         self.all += self.unsaved
-        self._entries = step_records.decode(self.all)
+        self._activities = step_records.decode(self.all)
         self._waits_by_signal: dict[str, list[Activity]] = {}
-        for entry in self._entries:
-            if entry.last is None:
+        for activity in self._activities:
+            if activity.last is None:
                 continue
-            for name in entry.signals:
-                self._waits_by_signal.setdefault(name, []).append(entry)
+            for name in activity.signals:
+                self._waits_by_signal.setdefault(name, []).append(activity)
 
     def inherited(self, edits: Edits) -> list[Step]:
         signal = None if edits.signal is None else edits.signal.name
@@ -119,18 +119,18 @@ class Records:
 
     def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
         after_number = 0 if after_signal is None else self.number_of_signal(after_signal)
-        handler_steps = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
+        handler_steps = [activity.first for activity in self._activities if activity.kind is Kind.STEP]
         return [step for step in handler_steps if step.begun_at is None and step.number > after_number]
 
     def has_children(self) -> bool:
         has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
-        return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
+        return has_parts or any(activity.kind is Kind.GATHER for activity in self._activities)
 
     def number_of_signal(self, name: str) -> int:
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
     def _ended_waits(self, name: str) -> list[Activity]:
-        """Returns the entries that a correction of this signal replaces.
+        """Returns the activities that a correction of this signal replaces.
 
         These are the waits that received the signal. If none did, they are the last wait that timed out, and the signal
         itself if it came too late. Earlier timeouts stay, so that the replay reaches the signal by the same path.
@@ -139,12 +139,12 @@ class Records:
         if not waits:
             message = "the task has not received this signal"
             raise errors.FailedPrecondition.about("signal", "was not received", message)
-        received = [entry for entry in waits if entry.last and entry.last.state == StepState.SIGNAL]
-        # A signal that no wait has received is an entry of a single record.
-        was_awaited = any(entry.first is not entry.last for entry in received)
+        received = [activity for activity in waits if activity.last and activity.last.state == StepState.SIGNAL]
+        # A signal that no wait has received is an activity of a single record.
+        was_awaited = any(activity.first is not activity.last for activity in received)
         if was_awaited:
             return received
-        timed_out = [entry for entry in waits if entry not in received]
+        timed_out = [activity for activity in waits if activity not in received]
         return timed_out[-1:] + received
 
 
@@ -193,7 +193,11 @@ def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[
     It is replaced by parts that lack the children that never started, so the replay submits those again.
     """
     inherited = records.inherited(edits)
-    waiting = [entry for entry in step_records.decode(inherited) if entry.kind is Kind.GATHER and entry.last is None]
+    waiting = [
+        activity
+        for activity in step_records.decode(inherited)
+        if activity.kind is Kind.GATHER and activity.last is None
+    ]
     canceled = Task.objects.filter(pk=source_id, state=TaskState.CANCELED).only("namespace_id")
     source = canceled.first() if waiting else None
     if source is None or is_flow(source.namespace_id, source_id):

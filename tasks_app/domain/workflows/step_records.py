@@ -92,22 +92,26 @@ def activities(task: Task, awaited_signals: list[str]) -> list[Activity]:
 
 def conceal(steps: Iterable[Step]) -> None:
     """Hides, in memory, the results and exceptions in a sensitive task's records, which may quote its payload."""
-    for entry in decode(steps):
-        if entry.kind is Kind.EXCEPTION:
-            exception = {"classes": [entry.error.partition(":")[0]], "message": ""}
-            entry.first.result = json.dumps({"step": entry.name, "exception": exception})
-        elif entry.kind is Kind.STEP and entry.first.result is not None:
-            entry.first.result = "null"
-        elif entry.kind is Kind.GATHER and entry.last is not None:
-            entry.last.result = "null"
+    for activity in decode(steps):
+        if activity.kind is Kind.EXCEPTION:
+            exception = {"classes": [activity.error.partition(":")[0]], "message": ""}
+            activity.first.result = json.dumps({"step": activity.name, "exception": exception})
+        elif activity.kind is Kind.STEP and activity.first.result is not None:
+            activity.first.result = "null"
+        elif activity.kind is Kind.GATHER and activity.last is not None:
+            activity.last.result = "null"
 
 
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Activity]:
     records = {step.name: step for step in steps}
     handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
-    all_entries = [_entry(step, records, awaited_signals) for step in handler_records]
-    endings = {entry.last.name for entry in all_entries if entry.last is not None and entry.last is not entry.first}
-    return [entry for entry in all_entries if entry.first.name not in endings]
+    all_activities = [_activity(step, records, awaited_signals) for step in handler_records]
+    endings = {
+        activity.last.name
+        for activity in all_activities
+        if activity.last is not None and activity.last is not activity.first
+    }
+    return [activity for activity in all_activities if activity.first.name not in endings]
 
 
 def _is_bookkeeping(name: str) -> bool:
@@ -139,27 +143,27 @@ def _digest(name: str) -> str:
     return blake2b(name.encode(), digest_size=8).hexdigest()
 
 
-def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Activity:
+def _activity(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Activity:
     if step.state == StepState.SIGNAL:
         signal = step.name.removeprefix(SIGNAL_PREFIX)
         return Activity(Kind.SIGNAL, signal, step, step, signals=(signal,))
 
-    entry = None
+    activity = None
     if _SIGNAL_WAIT.fullmatch(step.name):
-        entry = _numbered_wait(step, records)
+        activity = _numbered_wait(step, records)
     elif _EXCEPTION.fullmatch(step.name):
-        entry = _caught_exception(step, records)
-    if entry is not None:
-        return entry
+        activity = _caught_exception(step, records)
+    if activity is not None:
+        return activity
 
     members = _wait_members(step, records)
     # A result with an invalid date or invalid base64 belongs to an ordinary step.
     with contextlib.suppress(ValueError, OverflowError):
         if members.keys() == {"until"}:
-            entry = _sleep_or_signal_wait(step, members["until"], records, awaited_signals)
+            activity = _sleep_or_signal_wait(step, members["until"], records, awaited_signals)
         elif members.keys() == {"parent", "children"}:
-            entry = _gather(step, members, records)
-    return entry or Activity(Kind.STEP, step.name, step)
+            activity = _gather(step, members, records)
+    return activity or Activity(Kind.STEP, step.name, step)
 
 
 def _caught_exception(step: Step, records: Mapping[str, Step]) -> Activity | None:

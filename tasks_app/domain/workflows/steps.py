@@ -224,8 +224,12 @@ class TaskSteps:
         The largest come first. Those with a failure come last, because a child's replay can change its outcome.
         """
         if self.copies is None:
-            entries = decode(Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE))
-            names = [entry.last.name for entry in entries if entry.kind is Kind.GATHER and entry.last is not None]
+            activities = decode(Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE))
+            names = [
+                activity.last.name
+                for activity in activities
+                if activity.kind is Kind.GATHER and activity.last is not None
+            ]
             if names:
                 # The steps that are already loaded take precedence, because this transaction may have changed them.
                 self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps

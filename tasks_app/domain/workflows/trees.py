@@ -38,7 +38,7 @@ _TREE_MARK: Final = "tree"  # a key in the data of a CANCEL_REQUESTED event
 
 
 class Scope(Enum):
-    """What a cancel covers, from the narrowest to the widest. This is unrelated to a principal's scope."""
+    """What a cancel covers, from the narrowest to the widest."""
 
     TASK = auto()  # the task alone; a flow counts as CHILDREN
     CHILDREN = auto()  # also the descendants that exist now

@@ -1,7 +1,8 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
 Until then, they may be needed to send the entry again after a restore. An *erasure* is a reminder in the table of
-commands, at which a relay asks Orbit whether the task has ended.
+commands, at which a relay asks Orbit whether the task has ended. The entries of other tasks are not erased, because
+`get_result(refresh=False)` reads them.
 """
 
 import hashlib

@@ -1,6 +1,6 @@
 """Ends an attempt, when its worker reports an outcome or its lease expires.
 
-Here, an `Ending` is the decision of `ending_of`: the next states of the attempt and the task.
+A `Ruling` has the next states of the attempt and the task.
 
 A task stores the worker's error or Orbit's own. For example, a task that times out stores the worker's exception if it
 is retried, and ATTEMPT_TIMEOUT if it fails.
@@ -88,15 +88,15 @@ def _finish_running(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
 ) -> Result:
     tx, attempt_id = ledger.tx, item.ref.attempt_id
-    ending = _decide_ending(tx, row, item, declarations)
-    message = _validation_error(tx, item, ending)
+    ruling = _decide_ruling(tx, row, item, declarations)
+    message = _validation_error(tx, item, ruling)
     if message is not None:
         return Result(attempt_id, Answer.INVALID, message=message)
-    _record_metrics(tx, row, item, ending)
+    _record_metrics(tx, row, item, ruling)
     if item.snooze is not None:
         ledger.holds.add(item.snooze, row.queue_id, row.fairness_key, tx.now_us)
-    ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
-    _move_task(ledger, row, ending, item)
+    ledger.end_attempt(attempt_id, ruling.attempt_state, report_digest=digest, error=item.error_json())
+    _move_task(ledger, row, ruling, item)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
@@ -109,8 +109,8 @@ def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None
         _apply_shutdown_report(ledger, row, declarations)
         return
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    ending = _decide_ending(tx, row, item=None, declarations=declarations)
-    _end_or_retry(ledger, row, ending, item=None)
+    ruling = _decide_ruling(tx, row, item=None, declarations=declarations)
+    _end_or_retry(ledger, row, ruling, item=None)
     tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
@@ -127,13 +127,13 @@ def _accept_shutdown_report(
 
 def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarations) -> None:
     item, digest, stopped_at = _held_shutdown_report(row)
-    ending = _decide_ending(ledger.tx, row, item, declarations, stopped_at=stopped_at)
-    _record_metrics(ledger.tx, row, item, ending)
-    ledger.end_attempt(item.ref.attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
-    _end_or_retry(ledger, row, ending, item)
+    ruling = _decide_ruling(ledger.tx, row, item, declarations, stopped_at=stopped_at)
+    _record_metrics(ledger.tx, row, item, ruling)
+    ledger.end_attempt(item.ref.attempt_id, ruling.attempt_state, report_digest=digest, error=item.error_json())
+    _end_or_retry(ledger, row, ruling, item)
 
 
-def _decide_ending(
+def _decide_ruling(
     tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
 ) -> Ruling:
     """Returns how the attempt ends, and may open an inquiry. An expired lease has no `item`.
@@ -163,9 +163,9 @@ def _decide_ending(
     if running.ends_with_drain:
         running = replace(running, has_made_progress=history.has_made_progress(tx, row))
 
-    ending = decide(running)
-    if not _is_effect_in_doubt(row, report, ending):
-        return ending
+    ruling = decide(running)
+    if not _is_effect_in_doubt(row, report, ruling):
+        return ruling
     declared = declarations.of(row)
     inquiry_rows.open_if_declared(tx, row, declared)
     has_reconcile = declared.kind is InquiryKind.TASK
@@ -178,38 +178,38 @@ def _may_have_waited(row: TaskRow) -> bool:
     return earlier_attempts > row.losses
 
 
-def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ruling) -> bool:
+def _is_effect_in_doubt(row: TaskRow, report: Report, ruling: Ruling) -> bool:
     """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
-    if ending.retry_at is not None:
+    if ruling.retry_at is not None:
         # Only under ON_REQUEST has the task itself asked for the retry, knowing that its attempt had no effect.
         return not row.retry_on_request
-    return ending.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
+    return ruling.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
 
 
-def _validation_error(tx: Tx, item: FinishItem, ending: Ruling) -> str | None:
-    if ending.invalid and item.outcome is Report.CANCELED:
+def _validation_error(tx: Tx, item: FinishItem, ruling: Ruling) -> str | None:
+    if ruling.invalid and item.outcome is Report.CANCELED:
         return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
-    if ending.invalid:
+    if ruling.invalid:
         return "a step is open: report its outcome first (`step` with DONE or UNDONE)"
     if item.wait is not None and (item.wait.until or 0) > tx.now_us + HORIZON_MS_MAX * US_PER_MS:
         return f"wait.until must be at most {HORIZON_MS_MAX} ms ahead"
     return None
 
 
-def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ruling) -> None:
+def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ruling: Ruling) -> None:
     if item.outcome is not Report.LEASE_ENDED:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
         tx.after_commit(lambda: recorder.ran((row.queue_id, row.handler_ref), run_seconds))
-    elif ending.losses > row.losses:
+    elif ruling.losses > row.losses:
         tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
-def _move_task(ledger: Ledger, row: TaskRow, ending: Ruling, item: FinishItem) -> None:
-    may_wait = ending.event is EventType.WAITING  # A task that was canceled or has expired may not.
+def _move_task(ledger: Ledger, row: TaskRow, ruling: Ruling, item: FinishItem) -> None:
+    may_wait = ruling.event is EventType.WAITING  # A task that was canceled or has expired may not.
     if may_wait and (item.wait is not None or item.snooze is not None):
         waits.suspend(ledger, row, item)
     else:
-        _end_or_retry(ledger, row, ending, item)
+        _end_or_retry(ledger, row, ruling, item)
         _count_retry_of_ended_task(ledger, row, item)
 
 
@@ -222,24 +222,24 @@ def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -
         ledger.count_retry(row)
 
 
-def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ruling, item: FinishItem | None) -> None:
-    error = _error_to_store(row, ending, item)
-    changes: dict[str, Any] = {"losses": ending.losses, "error": error.json, "error_code": error.code}
-    if ending.state is TaskState.SUCCEEDED:
+def _end_or_retry(ledger: Ledger, row: TaskRow, ruling: Ruling, item: FinishItem | None) -> None:
+    error = _error_to_store(row, ruling, item)
+    changes: dict[str, Any] = {"losses": ruling.losses, "error": error.json, "error_code": error.code}
+    if ruling.state is TaskState.SUCCEEDED:
         result = item.result if item is not None else None
         changes |= {"result": result or "null", "error": None, "error_code": None}
-    elif ending.retry_at is not None:
-        changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
+    elif ruling.retry_at is not None:
+        changes |= {"available_at": ruling.retry_at, "cancel_requested_at": None}
         changes |= _priority_of_retry(ledger, row)
-    if ending.is_uncounted:
+    if ruling.is_uncounted:
         changes["max_attempts"] = row.max_attempts + 1
         ledger.also("UPDATE orbit_attempt SET is_uncounted = %s WHERE attempt_id = %s", [True, row.attempt_id])
     data: dict[str, Any] = {"attempt": row.attempts}
     if error.code is not None:
         data["error_code"] = error.code
     # A lost atomic attempt may have committed its work, so the ledger opens an inquiry before it lets such a task fail.
-    is_lost = ending.losses > row.losses or ending.attempt_state is AttemptState.LOST
-    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=is_lost)
+    is_lost = ruling.losses > row.losses or ruling.attempt_state is AttemptState.LOST
+    ledger.move(row, ruling.state, event=ruling.event, data=data, changes=changes, is_lost=is_lost)
 
 
 def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
@@ -268,20 +268,20 @@ class StoredError(NamedTuple):
 _NO_ERROR = StoredError(None, None)
 
 
-def _error_to_store(row: TaskRow, ending: Ruling, item: FinishItem | None) -> StoredError:
+def _error_to_store(row: TaskRow, ruling: Ruling, item: FinishItem | None) -> StoredError:
     reported = _NO_ERROR
     if item is not None and item.error is not None:
         reported = StoredError(item.error_json(), item.error.code)
-    own_code = ending.error_code
-    is_lost = ending.attempt_state is AttemptState.LOST
+    own_code = ruling.error_code
+    is_lost = ruling.attempt_state is AttemptState.LOST
     if not own_code:
         # A loss that a worker reports must look like an expired lease, which has no report.
         return _NO_ERROR if is_lost else reported
-    own_takes_precedence = is_lost or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    own_takes_precedence = is_lost or ruling.state is TaskState.FAILED or own_code == STEP_UNKNOWN
     if reported.json is not None and not own_takes_precedence:
         return reported
     details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
-    message = _own_message(own_code, reported.code, is_retried=ending.retry_at is not None)
+    message = _own_message(own_code, reported.code, is_retried=ruling.retry_at is not None)
     cause = None if is_lost and reported.code == _LEASE_LOST else reported.json
     return StoredError(error_json(own_code, message, details, cause=cause), own_code)
 

@@ -93,7 +93,8 @@ class TaskRow:
     def keeps_place(self) -> bool:
         """Whether it stays RUNNING after `stop_by`, for as long as its worker reports that its code runs.
 
-        Otherwise another task would start beside it, or it would be EXPIRED while it may still succeed.
+        Otherwise another task would start beside it, or it would be EXPIRED while it may still succeed. Other tasks end
+        at their timeout, because programs rely on that to get past a function that hangs.
         """
         return self.excludes_others or self.is_past_deadline(self.stop_by)
 

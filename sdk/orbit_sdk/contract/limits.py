@@ -83,6 +83,7 @@ WITHOUT_JITTER = "8000"  # An attempt whose ID ends with this gets the unchanged
 
 
 def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
+    """Inherited tags have their own limit, so that they neither make Orbit refuse a child nor displace its own."""
     return tuple(dict.fromkeys([*of_parent[:INHERITED_TAGS_MAX], *own]))
 
 

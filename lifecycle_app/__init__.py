@@ -1,5 +1,7 @@
 """The lifecycle app: submits downloads to an upstream service at most once, and tracks them on storage nodes.
 
+It has these terms of its own:
+
     gid           the integer that identifies a download, which the node protocol calls a gallery
     upstream      the external service that a download is submitted to
     storage node  a machine that downloads and keeps the files; an "Orbit node" is a server

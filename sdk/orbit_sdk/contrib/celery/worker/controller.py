@@ -28,13 +28,11 @@ from orbit_sdk.contrib.celery.worker.bootsteps import Bootsteps, Consumer, run_t
 from orbit_sdk.contrib.celery.worker.presence import Presence
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.worker.databases.django_connections import fresh_connections, reset_connections
 from orbit_sdk.worker.reporting import events
 from orbit_sdk.worker.reporting.json_output import inherit_json_output
-from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.background import JobFailed, in_background
 from orbit_sdk.worker.running.children import spawn
-from orbit_sdk.worker.running.django_project import close_before_fork, close_pools
+from orbit_sdk.worker.running.django_project import close_before_fork
 from orbit_sdk.worker.running.pool import PoolOptions
 from orbit_sdk.worker.running.processes import Routine
 from orbit_sdk.worker.running.system.template import Template
@@ -163,8 +161,8 @@ class Controller(CeleryWorker):
             size=size,
             routine=Routine(
                 set_up,
-                around_job=connections_around_task,
-                on_idle=close_idle_connections,
+                around_job=loading.connections_around_task,
+                on_idle=loading.close_idle_connections,
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
@@ -253,25 +251,3 @@ def set_up_logging(app: Celery) -> None:
     app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)
     enable_loggers()
     inherit_json_output()
-
-
-@contextmanager
-def connections_around_task() -> Iterator[None]:
-    """Reset the connections around a task, and then close Django's connection pools, as Celery does.
-
-    Orbit makes a few queries for every task, so with CONN_MAX_AGE=0, even a task that never uses the database would
-    have to connect. A connection that only Orbit has used therefore stays open until `close_idle_connections`.
-    """
-    with fresh_connections(keeps_own=True):
-        yield
-    with errors_printed("closing the database pools"):
-        close_pools()
-
-
-def close_idle_connections() -> None:
-    """`celery worker` closes its connections whatever CONN_MAX_AGE says, and `manage.py orbit` follows that setting."""
-    if this_worker().has_celery_defaults:
-        release_connections()
-    else:
-        reset_connections()
-    close_pools()

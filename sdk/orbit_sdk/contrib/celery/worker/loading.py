@@ -1,7 +1,8 @@
 """Prepares a child process as Celery's prefork pool does.
 
 A forked child inherits the loaded project, and needs only `set_up`. A spawned child is a new program, and imports this
-module before Django is set up, so modules that need models are imported inside functions.
+module before Django is set up, so modules that need models are imported inside functions. For the same reason,
+every function of a child's `Routine` must be defined here.
 """
 
 import logging
@@ -10,7 +11,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import cache, partial
 from typing import Any, TextIO
@@ -23,11 +25,14 @@ from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import Identity, all_tasks, celery_app, this_process, this_worker
+from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.tasks.execution import HandlerFunction
+from orbit_sdk.worker.databases.django_connections import fresh_connections, reset_connections
 from orbit_sdk.worker.databases.guard import guard_connections
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.internals.python import add_finalizer
-from orbit_sdk.worker.running.django_project import load_django_project
+from orbit_sdk.worker.reporting.observers import errors_printed
+from orbit_sdk.worker.running.django_project import close_pools, load_django_project
 
 _thread = threading.local()
 _UNSET = object()
@@ -65,6 +70,28 @@ def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Ite
     for module in modules:
         app.loader.import_task_module(module)
     set_up(index, "Spawn")
+
+
+@contextmanager
+def connections_around_task() -> Iterator[None]:
+    """Reset the connections around a task, and then close Django's connection pools, as Celery does.
+
+    Orbit makes a few queries for every task, so with CONN_MAX_AGE=0, even a task that never uses the database would
+    have to connect. A connection that only Orbit has used therefore stays open until `close_idle_connections`.
+    """
+    with fresh_connections(keeps_own=True):
+        yield
+    with errors_printed("closing the database pools"):
+        close_pools()
+
+
+def close_idle_connections() -> None:
+    """`celery worker` closes its connections whatever CONN_MAX_AGE says, and `manage.py orbit` follows that setting."""
+    if this_worker().has_celery_defaults:
+        release_connections()
+    else:
+        reset_connections()
+    close_pools()
 
 
 def log_like_worker(app_path: str | None, level: int | str, file: str | None, hostname: str) -> None:

@@ -52,11 +52,12 @@ def admit(tx: Tx, principal: Principal, locked: Mapping[str, TaskRow], submissio
     parent = locked.get(request.parent_task_id)
     if parent is not None:
         _require_in_scope(principal, parent)
-    if parent is None or not _may_publish(tx, principal, parent, request):
+    is_recovered = submission.recovered_id is not None  # The restore has erased the attempt that submitted it.
+    if parent is None or not (is_recovered or _may_publish(tx, principal, parent, request)):
         reason = "is not the current token of a running parent"
         message = "the parent is not running under this fencing token"
         raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
-    if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
+    if not is_recovered and parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
         message = "the parent is a flow that is being canceled"
         raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
     return NewChild(parent) if parent.replayed_from is None else _child_of_replay(tx, principal, parent, submission)

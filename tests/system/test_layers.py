@@ -20,10 +20,8 @@ PURE = (
     "workers_app/claiming/scheduler.py",
     "workers_app/claiming/pacing.py",
     "workers_app/claiming/waitlists.py",
-    "workers_app/claiming/waitlists.py",
     "workers_app/claiming/tier_shares.py",
     "workers_app/protocol",
-    "lifecycle_app/node_protocol/messages.py",
     "lifecycle_app/node_protocol/messages.py",
     "lifecycle_app/node_protocol/session.py",
 )

@@ -15,7 +15,7 @@ from tasks_app.contract.limits import decode_tags
 from tasks_app.contract.server_frames import CancelReason as CancelReason
 from tasks_app.contract.server_frames import RevokeReason as RevokeReason
 from tasks_app.contract.worker_frames import encode, raw
-from tasks_app.domain.core.records.references import origin_of
+from tasks_app.domain.core.records.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.states import Policy, RetryMode, TaskState

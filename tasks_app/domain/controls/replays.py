@@ -28,7 +28,7 @@ from tasks_app.domain.cancels.cancellation import add_cancel
 from tasks_app.domain.core.attempts import history
 from tasks_app.domain.core.ledger import restored, watches
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records.references import origin_of
+from tasks_app.domain.core.records.origins import origin_of
 from tasks_app.domain.core.records.rows import TaskRow, lock, require_revision, require_visible, wrong_state
 from tasks_app.domain.core.submission.duplicates import find_receipt
 from tasks_app.domain.core.submission.registry import handler_refs

@@ -20,7 +20,7 @@ from tasks_app.domain.alerts.problems import incidents_needing_person
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.records import references
-from tasks_app.domain.core.records.references import new_origin
+from tasks_app.domain.core.records.origins import new_origin
 from tasks_app.domain.core.submission import outbox_requests, submission
 from tasks_app.domain.inquiries import answering, asking
 from tasks_app.domain.plans import firing

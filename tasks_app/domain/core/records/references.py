@@ -1,16 +1,10 @@
-"""Derives a task's reference and origin from its idempotency key, and finds tasks by reference and keys by task.
+"""Derives a task's reference from its idempotency key, and finds tasks by reference and keys by task.
 
 Replays and the tasks of plans have no reference. A submit can *join* the unfinished task that has its unique key. Its
 reference then leads to that task.
-
-An origin lets a worker recognize work that it has committed, whatever the task's ID. It is `<digest>:<seconds>`. The
-digest comes from the idempotency key, so a task that is submitted again after a restore has the same one. Once Orbit
-has forgotten a key, a client can use it for other work. The seconds are the time of acceptance, which tells those uses
-apart. A replay inherits the whole origin.
 """
 
 import hashlib
-import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -18,8 +12,6 @@ from django.db.models import Q
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import reading
-from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import IdempotencyRecord, JoinedCall, Operation
 
 # No index maps a task to its idempotency record. But both IDs start with a timestamp in milliseconds and are
@@ -88,28 +80,3 @@ def timestamp_ms(row_id: str) -> int:
 def id_prefix(at_ms: int) -> str:
     representable = min(max(at_ms, 0), 16**_TIMESTAMP_DIGITS - 1)
     return f"{representable:0{_TIMESTAMP_DIGITS}x}"
-
-
-def origin_of(task_id: str, stored: str | None) -> str:
-    return stored or f"{task_id}:0"
-
-
-def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
-    return f"{_origin_digest(namespace_id, operation, key)}:{now_us // US_PER_SECOND}"
-
-
-def child_origin(parent: TaskRow, key: str, handler: str, payload: str) -> str | None:
-    """Returns the origin of a child whose idempotency key contains its parent's id, and None for any other child.
-
-    A parent that is submitted again after a restore gets a new id, so the digest uses the parent's origin in place of
-    that id. The rest of the key may be only a counter, so the handler and payload are included too. The children of a
-    replay are new work, and get None.
-    """
-    if parent.origin is None or parent.replayed_from is not None or parent.task_id not in key:
-        return None
-    digest, _, seconds = parent.origin.partition(":")
-    return f"{_origin_digest(digest, handler, payload, *key.split(parent.task_id))}:{seconds}"
-
-
-def _origin_digest(*parts: str) -> str:
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]

@@ -18,7 +18,8 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
-from tasks_app.domain.core.records.references import child_origin, new_origin, reference_of
+from tasks_app.domain.core.records.origins import child_origin, new_origin
+from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.core.records.rows import TaskRow, from_columns
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.admission import Snapshot

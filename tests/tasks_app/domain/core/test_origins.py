@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from tasks_app.domain.controls import replays
-from tasks_app.domain.core.records.references import child_origin, new_origin
+from tasks_app.domain.core.records.origins import child_origin, new_origin
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant

@@ -32,14 +32,8 @@ from orbit_sdk.tasks.calls import CallBuilder, Definition, Outgoing
 from orbit_sdk.tasks.keys import Tags
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.parameters import NO_PARAMETERS
-from orbit_sdk.worker.handling.flows import (
-    FLOW_HANDLER,
-    FLOW_VERSION,
-    GROUP_PARTS_MAX,
-    FlowTooLarge,
-    is_larger,
-    shortened,
-)
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 

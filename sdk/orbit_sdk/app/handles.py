@@ -12,7 +12,8 @@ from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER, full_result
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER
+from orbit_sdk.worker.handling.large_flows import full_result
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 

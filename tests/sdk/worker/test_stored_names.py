@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from orbit_sdk import errors, worker
+from orbit_sdk.worker.handling.large_flows import FlowTooLarge
 from orbit_sdk.worker.workflows.exception_records import rebuilt, record_of
 from orbit_sdk.worker.workflows.full_errors import as_api_error
 
@@ -19,6 +20,7 @@ def full(code):
     [
         ("orbit_sdk.worker.handling.full_errors.QueueFull", full("QUEUE_FULL")),
         ("orbit_sdk.worker.handling.full_errors.ApplicationFull", full("APPLICATION_FULL")),
+        ("orbit_sdk.worker.handling.large_flows.FlowTooLarge", FlowTooLarge("flow", "too many parts")),
         ("orbit_sdk.worker.outcomes.Fail", worker.Fail("DECLINED", "the card was declined")),
     ],
 )

@@ -57,7 +57,6 @@ def read(annotation: Any, value: Any, place: str) -> Any:
 
 
 def reader_of(annotation: Any) -> Reader:
-    """Raises ConfigError if no value can be checked against the annotation."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is None:
         if annotation in _PLAIN:
@@ -218,7 +217,6 @@ if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that a
 
 def _build_object_reader(annotation: Any) -> Reader:
     """Build a reader, and register it before those of its members, because a class may contain itself."""
-    # These two are filled at the end of this function, before `read` is first called.
     readers: dict[str, Reader] = {}
     required: set[str] = set()
     make = dict if typing.is_typeddict(annotation) else annotation

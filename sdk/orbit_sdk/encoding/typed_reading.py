@@ -1,6 +1,6 @@
 """Builds a task's argument or result from its JSON form and its annotation.
 
-It leaves only plain JSON types to `typed_json.read`, which would convert every time to UTC, for example.
+`typed_json.read` gets only plain JSON types, because it follows the API's rules, such as converting times to UTC.
 """
 
 import dataclasses

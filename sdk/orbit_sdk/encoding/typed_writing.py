@@ -80,6 +80,7 @@ def _other_than_json(value: object) -> Iterator[object]:
 
 
 def _needs_mark(value: object, decimals_are_json: bool) -> bool:
+    """Whether the value must be converted and wrapped."""
     if decimals_are_json and isinstance(value, Decimal):
         return False
     if isinstance(value, (Enum, *TEXT_TYPES)):

@@ -20,7 +20,7 @@ def marked(value: Any) -> Any:
 
 
 def unmarked(value: Any) -> Any:
-    """Undo `marked`. Earlier releases sent this form, so repeating one of their calls under its key needs it."""
+    """Undo `marked`. Earlier releases sent plain Decimals, which a repeat with the same idempotency key must match."""
     return _with_decimals(value, Decimal, DEPTH_MAX)
 
 

@@ -1,7 +1,6 @@
 """Builds requests and reads responses for both clients, without I/O.
 
-An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`. A refusal with
-one of `_REASONS` suggests that the server is older than the SDK.
+An *envelope* is the JSON object of every API response, with a `request_id` and either `data` or `error`.
 
 A request carries the caller's W3C trace context, so that a task continues the trace that enqueued it. The context
 travels in headers, so it is no part of the content that an idempotency key stands for.
@@ -196,7 +195,6 @@ def post[T](
     envelope_levels: int = 0,
     item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
-    """`key` is the idempotency key. Raises InvalidRequest."""
     try:
         body = encode(document, envelope_levels=envelope_levels)
     except InvalidJson as error:

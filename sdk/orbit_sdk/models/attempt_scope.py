@@ -13,7 +13,8 @@ from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
-# Without a limit, a task that always enqueues its own successor would pass the restore token on for ever.
+# A task that is accepted this long after a recovery gets no restore token. Otherwise one that always enqueues its own
+# successor would pass it on for ever.
 RESTORE_DOUBT_SECONDS = 7 * 86_400
 # A recovery raises fencing tokens from small counters to its own time in microseconds, which has this many digits.
 _RAISED_TOKEN_DIGITS = 16
@@ -23,7 +24,7 @@ class Scope(NamedTuple):
     restore_token: str | None = None
     # Gets each connection and SQL statement of atomic work, to find writes that would escape its transaction.
     write_guard: Callable[[Any, str], None] | None = None
-    # In atomic work, `publish` passes this a child's key and submission. It returns None if the work has ended.
+    # In atomic work, keeps a child's key and submission until the commit. It returns None if the work has ended.
     defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
     workflow_caller: Any = None  # derives the keys of a workflow's calls

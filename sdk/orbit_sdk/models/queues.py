@@ -106,7 +106,6 @@ class QueueStats(RawModel):
 
 
 def read_rate(text: str) -> StartRate | None:
-    """Return None if the text has another form. The ranges are not checked."""
     match = _RATE.fullmatch(text.strip())
     if match is None:
         return None

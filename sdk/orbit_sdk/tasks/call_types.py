@@ -1,7 +1,10 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-A value that had to be converted is *wrapped* in a marker, and only those are converted back. `name` is a parameter's
-name or "return", and `place` is the value's path in errors.
+A value that had to be converted, such as a UUID, is *wrapped* in a marker, and is converted back. Tuples, and enum
+members that are strings or integers, are valid JSON and stay unwrapped. App tasks restore both, and Django tasks only
+the *choices*: members that print like their values.
+
+`name` is a parameter's name or "return", and `place` is the value's path in errors.
 """
 
 import typing
@@ -43,7 +46,7 @@ class CallTypes:
         return payload_of(*self.each(store, args, kwargs))
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()) -> Arguments:
-        """`typed` lists further positions and keywords that count as wrapped."""
+        """`typed` has the positions and keywords of the converted arguments, which a payload stores unwrapped."""
         try:
             return self.each(self._restored, *wrapped_arguments(args, kwargs, typed))
         except TypeMismatch as error:
@@ -56,11 +59,9 @@ class CallTypes:
         return self.each(self._readable, *wrapped_arguments(args, kwargs, typed))
 
     def with_tuples_and_enums(self, value: Any, name: str, _place: str = "") -> Any:
-        """Restore the tuples and enum members that were stored as plain lists and values, as App tasks do."""
         return restored(value, self._annotations.get(name))
 
     def with_choices(self, value: Any, name: str) -> Any:
-        """Restore enum members that are also strings or integers. They are valid JSON, so they are stored unwrapped."""
         if name not in self._names_with_enums:
             return value
         return _take_enum_members(value, self.with_tuples_and_enums(value, name))
@@ -72,7 +73,7 @@ class CallTypes:
             raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
 
     def declares_decimals_of(self, result: Any, name: str = "return") -> bool:
-        """Whether `result` contains Decimals, and the annotation would restore all of them. The rest must be JSON."""
+        """Whether `result` has Decimals, and the annotation restores all of them. The rest must be JSON."""
         try:
             return is_wrapped(self._stored(result, name, "result", decimals_are_json=False))
         except InvalidRequest:
@@ -137,7 +138,7 @@ def _names_an_enum(annotation: Any) -> bool:
 
 
 def _take_enum_members(value: Any, typed: Any) -> Any:
-    """Return `value` with those enum members from `typed` that print like their values, as Django's choices do.
+    """Return `value` with the choices from its restored copy, `typed`.
 
     If the plain string "red" arrived as a member that prints as "Color.RED", the task's output would change.
     """

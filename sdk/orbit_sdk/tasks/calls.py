@@ -28,7 +28,7 @@ lazy from orbit_sdk.worker.handling.context import Context
 Calls = Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
 _ITEM_BYTES = 4096  # more than an item needs besides its payload
 
-# Orbit reports a difference in either option of a sequence as `sequence_key`.
+# The submission's member for each option. Orbit reports a difference in either option of a sequence as `sequence_key`.
 _MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "sequence_key"}
 
 

@@ -43,7 +43,7 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
 
 
 def may_repeat_atomic(ctx: Context, options: TaskOptions) -> bool:
-    """Whether an interrupted atomic task may run again. The rollback undoes only its database writes."""
+    """Whether an interrupted atomic task may run again. It must be SAFE, because a rollback undoes only its writes."""
     is_safe_by_definition = options.retry is None or options.retry.mode == RetryMode.SAFE  # `atomic` implies SAFE.
     return _has_safe_policy(ctx, if_unreadable=is_safe_by_definition)
 
@@ -69,6 +69,7 @@ def _is_in_worker() -> bool:
 
 
 def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
+    """A task may not run again if a reconcile function or an operator must decide first."""
     state = AttemptState(ctx)
     if not state.may_retry or options.reconcile is not None:
         return False

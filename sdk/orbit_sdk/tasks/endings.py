@@ -93,7 +93,7 @@ class Watcher:
         self._handlers = handlers
         self._follow = follow
         self._postponed = Postponed(check_health)
-        self._left: set[Ending] = set()  # for other workers
+        self._left: set[Ending] = set()  # endings that stay unconfirmed, for a worker with other code
 
     def run_once(self) -> int:
         """Return the page's length, or 0 if nothing was new."""
@@ -108,7 +108,7 @@ class Watcher:
         return len(page) if new else 0
 
     def start(self) -> None:
-        """Have Orbit record the endings from now on."""
+        """Ask once, because Orbit records failures only from the first request on."""
         try:
             self._unconfirmed()
         except PermissionDenied as error:
@@ -143,6 +143,7 @@ class Watcher:
             self._left.add(ending)
 
     def _report_erased(self, cause: Cause) -> None:
+        """Log an error, unless the follow-up task was enqueued before the erasure."""
         try:
             self._client.get_task(reference_of(cause.key))
         except NotFound, PermissionDenied:

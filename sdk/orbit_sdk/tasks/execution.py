@@ -100,7 +100,7 @@ class _Unsuppressed:
 
 
 def require_explicit_retry(ctx: Context, error: BaseException) -> None:
-    """In the retry mode ON_REQUEST, let only `Retry` cause a retry, and ignore `retry_on`."""
+    """Keep `retry_on` from causing a retry in the mode ON_REQUEST, so that only `Retry` does."""
     ctx._retry_requested &= _requests_retry(error, retry_on=())
 
 
@@ -117,12 +117,14 @@ def is_unknown(error: BaseException) -> bool:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
+    """Whether `retry_on` allows a retry, in any retry mode."""
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in leaves_of(error))
 
 
 def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
+    """Whether the error causes a retry in the mode ON_REQUEST."""
     if isinstance(error, HandlerExit):
         return isinstance(error, Retry)
     # A group counts as one exception if `retry_on` lists the group's own class.
@@ -177,7 +179,7 @@ def _validation_error(factory: Any) -> str | None:
 def _takes_context(factory: Any) -> bool:
     """Only a required first parameter gets the context, so that a library's context manager works as it is."""
     first = next(iter(signature_of(factory).parameters.values()), None)
-    # The kinds up to VAR_POSITIONAL (`*args`) are those that accept a positional argument.
+    # The kinds up to VAR_POSITIONAL (`*args`) accept a positional argument.
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
 
 
@@ -192,7 +194,6 @@ def register(
     reconcile: HandlerFunction | None = None,
     middleware: EnterMiddleware | None = None,
 ) -> None:
-    """A child process gets the function by calling `load`, which must be picklable."""
     is_process, has_steps = bool(options.process), bool(options.steps)
     # `handlers.add` rejects a coroutine function with `process=True`, and would not recognize a wrapped one.
     if is_process and not inspect.iscoroutinefunction(function):

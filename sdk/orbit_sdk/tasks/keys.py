@@ -31,7 +31,7 @@ TagSources = tuple[str | TagFunction, ...]
 
 
 class KeyedCall(NamedTuple):
-    """`ignored` names the keyword arguments that are no part of the call's keys."""
+    """`ignored` is the option `ignore_in_keys`."""
 
     parameters: Parameters
     args: Sequence[object]
@@ -98,7 +98,7 @@ def key_of_arguments(
     defaults = parameters.defaults_for(json_args)
     with_default = json_by_name.keys() & defaults.keys()
     left_out = {name for name in with_default if _is_default(original_by_name[name], defaults[name])}
-    # An ignored positional argument is left out only if no decorator can have moved it to a later parameter.
+    # An ignored argument counts if a decorator may have shifted it, because it could then belong to another parameter.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in json_by_name.items() if name not in left_out})
 

@@ -71,8 +71,6 @@ class DefinitionOptions(CallOptions, total=False):
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
-    """None means that an option is not set."""
-
     retry: RetryPolicy | None = None
     retry_on: tuple[type[BaseException], ...] | None = None
     timeout: timedelta | None = None
@@ -105,7 +103,6 @@ class TaskOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """An error also lists `other_names` as valid."""
         refuse_unknown(given, [*other_names, *NAMES])
         return cls(**given)
 
@@ -148,7 +145,6 @@ class TaskOptions:
         return RetryPolicy.safe() if self.steps or self.atomic else None
 
     def check_for(self, function: Callable[..., Any], *, takes_context: bool) -> None:
-        """Raise ConfigError if a task's merged options contradict each other or do not suit its function."""
         if self.retry_on is not None and self.retry_policy is None:
             raise ConfigError("retry_on needs retry: without it, the task is never retried")
         if self.step_retry is not None and not self.steps:
@@ -202,7 +198,6 @@ class TaskOptions:
             self.load_reconcile(function, takes_context=takes_context)
 
     def _refuse_unreachable_reconcile(self) -> None:
-        """Refuse a reconcile function that would never be called, because a safe task is retried after a crash."""
         if self.reconcile is None:
             return
         policy = self.retry_policy
@@ -434,11 +429,10 @@ def _keywords(value: object, name: str) -> tuple[str, ...]:
 
 NAMES = tuple(member.name for member in fields(TaskOptions))
 CALL_NAMES = tuple(CallOptions.__annotations__)
-# Each of these is a string, or a function of the task's arguments that returns one.
 KEY_OPTIONS = ("resource_key", "fairness_key", "sequence_key")
 KEY_MEMBERS = (*KEY_OPTIONS, "unique_key")  # These get the prefix of the program's current tenant.
 _RENAMED = {"timeout": "attempt_timeout_ms", "expires_in": "expires_in_ms", "unique": "unique_key"}
-# The idempotency key is sent beside the submission.
+# A *member* is a field of `SubmitTask`. The idempotency key is sent beside the submission.
 MEMBER_BY_OPTION = {name: _RENAMED.get(name, name) for name in CALL_NAMES if name != "key"}
 
 # Each check takes the option's value and name, and returns the form to store.

@@ -87,8 +87,6 @@ def with_shared_tasks(parent_ids: dict[str, str | None], shared_ids: Iterable[st
 
 
 class TagSearch(NamedTuple):
-    """An empty `handlers` or `states` does not restrict the search."""
-
     tag: str
     limit: int
     handlers: Sequence[str] = ()

@@ -37,12 +37,12 @@ lazy from orbit_sdk.worker.databases.django_connections import fresh_connections
 _log = logging.getLogger("orbit_sdk.schedules")
 
 SYNC_SECONDS = 15.0  # Orbit counts a worker as gone after 60 seconds.
-# The pause after a failure, or while another worker's newer set is in effect.
 RETRY_SECONDS = 3.0
 REQUEST_SECONDS = 10.0
 LAST_REQUEST_SECONDS = 2.0
 _PERMISSION = "plans:manage"
 
+# The options that scheduled runs take from their task, with their fields in `SubmitTask`.
 SCHEDULE_MEMBERS = {
     **{name: member for name, member in MEMBER_BY_OPTION.items() if name not in ("debounce", "sensitive")},
     "priority": "priority",
@@ -83,9 +83,9 @@ def task_name_in_errors(name: str) -> Iterator[None]:
 
 
 class ScheduleSync:
-    """Declares the schedules of the program `source` while a worker runs.
+    """Declares the schedules of the program `source` while a worker runs. Outdated plans are refreshed from `tasks`.
 
-    A program without any also syncs, because its last one may just have been deleted.
+    A program without schedules also syncs, because its last one may just have been deleted.
     """
 
     def __init__(

@@ -38,10 +38,7 @@ class _Deadline(dict[str, Any]):
 
 
 class LocalAttempt:
-    """An attempt that records what its handler reports.
-
-    `crash_at` simulates a crash: (step, "after") just after the step is recorded, or (step, "report") just before.
-    """
+    """`crash_at` simulates a crash: (step, "after") once the step is recorded, or (step, "report") just before."""
 
     def __init__(
         self,

@@ -1,10 +1,11 @@
 """Cancels tasks: by a filter, with their descendants, or at a relay's request.
 
-A cancel *withdraws* calls from a shared task, which is *spared* while one remains. A call is known by the ID of the
-task that it created, or by its reference if it has joined a holder.
+A shared task may do the work of calls that the cancel does not mean. So a cancel only *withdraws* its own calls, and
+the task is *spared* while another remains. A call is known by the ID of the task that it created, or by its reference
+if it has joined a holder.
 
-A *tree* cancel also covers the children that arrive later. It spares an *undo* child, which reverses its parent's work.
-A cancel has *reached* a descendant that is unfinished or canceled.
+A *tree* cancel also covers the children that arrive later. An *undo* child, which reverses its parent's work, is
+spared. A cancel has *reached* a descendant that is unfinished or canceled.
 """
 
 from collections import Counter
@@ -65,7 +66,10 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
 def _shared_tasks(
     store: Store, filters: Mapping[str, Any], calls: Calls, *, matching: Sequence[TaskRow]
 ) -> list[TaskRow]:
-    """Withdraw the selected calls from shared tasks that do not match themselves. Return those with no call left."""
+    """Withdraw the calls whose work is done by a task with other tags or another parent.
+
+    Return the tasks with no call left.
+    """
     if bool(calls.tags) == bool(calls.parent_id):
         return []
     other_filters = {name: value for name, value in filters.items() if name != "tag"}
@@ -88,17 +92,15 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     # A server defers a cancel that would let another task start too early. In memory, no task starts during a delivery.
-    # A `scope` other than TASK asks for a tree cancel. The answer leaves out a task that does not exist, and a flow
-    # without a `scope`. The relay sends those alone.
     store.run_maintenance()
     items = []
     for request in requests:
         task = store.tasks.get(request["task_id"])
         if task is None or (_is_flow(task) and "scope" not in request):
-            continue
+            continue  # Without an answer, the relay sends this cancel again on its own.
         latest = store.with_replays(task.task_id)[-1]
         refusal = None
-        if request.get("scope", "TASK") != "TASK":
+        if request.get("scope", "TASK") != "TASK":  # It asks for a tree cancel.
             try:
                 cancel_tree(store, task, request)
             except Refused as refused:
@@ -150,6 +152,7 @@ def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
 
 
 def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:
+    """Whether `key` belongs to the follow-up task of a matching, canceled task."""
     cause = store.tasks.get(cause_in(key) or "")
     if cause is None or "parent_task_id" in filters:
         return False
@@ -177,6 +180,7 @@ def _calls_in(request: Mapping[str, Any]) -> Calls:
 
 
 def _is_spared_at_revision(store: Store, task: TaskRow, request: Mapping[str, Any]) -> bool:
+    """Like `is_spared`, but a stale revision withdraws no call."""
     calls = _calls_in(request)
     if task.state in ENDS or task.cancel_requested or not any(calls):
         return False
@@ -193,7 +197,7 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
         latest = store.with_replays(root.task_id)[-1]
         was_requested = latest.cancel_requested
         store.cancel(root.task_id, request["revision"])
-        if not was_requested:  # This keeps `stop` from recording the new request a second time.
+        if not was_requested:  # `store.cancel` has just recorded the request, so `stop` must not record it again.
             store.canceled_trees.add(latest.task_id)
     elif is_spared(store, root, calls):
         return root

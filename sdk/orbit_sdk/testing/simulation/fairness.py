@@ -92,10 +92,7 @@ class QueueKeys:
         return None
 
     def sync_ready_keys(self, ready: Collection[Key]) -> None:
-        """Assign a pass to each new key that has ready tasks, and drop the passes of idle keys.
-
-        The tasks without a key always have a pass. A key whose weight was raised gets a new pass if that is lower.
-        """
+        """Drop the passes of idle keys, and give one to each key that is new or whose weight was raised."""
         self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
         for key in ready:
             next_pass = self._virtual_time + self._stride(key)

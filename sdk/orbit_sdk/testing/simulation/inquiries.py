@@ -1,7 +1,8 @@
 """Calls the reconcile functions of UNKNOWN tasks and their open steps, and decides as a server does.
 
-A function answers DONE, NOT_DONE or FAILED, or is undecided. Its `after_ms` is how long the work may take to show, for
-example in a payment provider's records. For an ATOMIC task, the completion record is looked up instead.
+A function answers DONE, NOT_DONE or FAILED, or is undecided. NOT_DONE counts only after `after_ms`, because the work
+may take that long to show, as in a payment provider's records. For an ATOMIC task, the completion record is looked up
+instead.
 """
 
 from collections import Counter
@@ -44,6 +45,7 @@ class LocalInquiries:
         self._given_up: set[Doubt] = set()
 
     def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
+        """Ask about each doubt that is not in `asked`. Return whether any was resolved."""
         with self._store.lock:
             unknown = [task for task in self._store.tasks.values() if task.state is TaskState.UNKNOWN]
         for task in unknown:
@@ -100,7 +102,7 @@ class LocalInquiries:
 
     def _retry(self, task: TaskRow) -> None:
         if task.stopped_state(self._store.now()) is not None:
-            # The task was canceled or is past its deadline. RETRY then ends it, so RETRIES_MAX does not apply.
+            # RETRY ends a task that was canceled or is past its deadline, so no limit of retries applies.
             self._decide(task, "RETRY")
         elif self._retries[task.task_id, task.open_step] < RETRIES_MAX and not self._has_canceled_ancestor(task):
             self._retries[task.task_id, task.open_step] += 1
@@ -117,7 +119,7 @@ class LocalInquiries:
 
     def _retry_by_policy(self, task: TaskRow) -> None:
         may_retry = task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts
-        # For a task that was canceled or is past its deadline, RETRY ends it as CANCELED or EXPIRED.
+        # RETRY ends a canceled or expired task.
         if may_retry or task.stopped_state(self._store.now()) is not None:
             self._decide(task, "RETRY")
         else:

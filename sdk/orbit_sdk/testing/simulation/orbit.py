@@ -112,7 +112,6 @@ class SimulatedOrbit(PollingClient):
         self.faults.garbled_answers += 1
 
     def become_unknown(self, task_id: str) -> None:
-        """Simulate losing the worker during a task that is not safe to repeat."""
         if task_id not in self.store.tasks:
             task_id = self.get_task(task_id).task_id  # This resolves a reference, or raises NotFound.
         with self.store.lock:
@@ -131,7 +130,6 @@ class SimulatedOrbit(PollingClient):
         self.faults.deaths.append((step, "report"))
 
     def advance(self, seconds: float) -> None:
-        """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
             start, length = self.store.now(), timedelta(seconds=seconds)
             self._schedule_clock.jump(start, length)  # `run_pending` fires this period's schedules.

@@ -1,4 +1,7 @@
-"""Keeps the tasks of a sequence in order, and those that share a unique key or a debounce key apart."""
+"""Keeps the tasks of a sequence in order, and those that share a unique key or a debounce key apart.
+
+A task's `place` is its rank in its sequence. Only while it waits behind the head, `due_at_turn` has its own start time.
+"""
 
 from collections.abc import Collection, Mapping
 from datetime import datetime
@@ -29,7 +32,6 @@ def halts(task: TaskRow) -> bool:
 
 
 def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
-    """Give each new head its own start time back. Behind the head, that time is kept in `due_at_turn`."""
     for head in heads(tasks).values():
         if head.due_at_turn is not None:
             head.available_at, head.due_at_turn = max(now, head.due_at_turn), None
@@ -53,7 +55,6 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
 
 
 def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
-    """Refuse a task in the sequence of an unfinished ancestor, because each could wait for the other."""
     ancestor = task
     while task.sequence_key is not None and ancestor.parent_task_id is not None:
         ancestor = tasks[ancestor.parent_task_id]
@@ -78,6 +79,7 @@ def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_b
 
 
 def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
+    """Whether `task` must wait for a canceled one with its unique key to stop."""
     others = _with_unique_key(tasks, task.document)
     return any(other.state is TaskState.RUNNING and other.cancel_requested for other in others)
 
@@ -98,7 +100,8 @@ def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
             is_newer = True
         elif other.state is TaskState.RUNNING or other.is_asked_about:
             return True
-        # Of two tasks that have both started, the newer one goes first. A parent may be waiting for its child.
+        # A task that waits for its next attempt goes before one that has never started. Of two that have started, the
+        # newer goes first. A child does not wait for its parent, which may be waiting for it.
         elif other.state in NOT_STARTED and other.attempts and other.task_id != task.parent_task_id:
             if is_newer or not task.attempts:
                 return True

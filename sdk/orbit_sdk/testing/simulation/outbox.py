@@ -63,7 +63,7 @@ class OutboxRows:
         # In a task or a payload, numbers keep their text.
         literal_rows = decode(body, numbers=Numbers.LITERAL)["rows"]
         answers: list[Answer] = []
-        stopped: set[str | None] = set()  # the sequences and tasks with a row that must be sent again
+        stopped: set[str | None] = set()  # sequences and tasks whose later rows wait, because one must be sent again
         for row, literal in zip(document["rows"], literal_rows, strict=True):
             row |= {name: literal[name] for name in ("task", "payload") if name in literal}
             subject = row["task"].get("sequence_key") if row["kind"] == "CALL" else row.get("task_id")

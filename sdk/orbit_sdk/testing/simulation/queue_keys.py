@@ -20,7 +20,7 @@ _RATE_RANGES = {"starts": (1, limits.START_RATE_STARTS_MAX), "per_ms": (1, limit
 
 
 def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[str, Any]:
-    """Change the given overrides of one key, or remove all if none is given."""
+    """A document with only the key removes all its overrides."""
     given = {name: value for name, value in document.items() if value is not None}
     key = given.pop("key", "")
     check_name(key, "key")

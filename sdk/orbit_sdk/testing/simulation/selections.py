@@ -73,7 +73,6 @@ class UnknownTasks:
 def _document(task: TaskRow) -> Json:
     # There is only one worker, so all lost attempts are one incident.
     attempt, handler = task.history[-1], task.document["handler"]
-    # If the task itself has reported UNKNOWN, each handler is a separate incident.
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)
     return {
         "task_id": task.task_id,

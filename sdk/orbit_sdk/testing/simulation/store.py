@@ -172,6 +172,7 @@ class Store:
         self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
         parent = self._parent(document)
+        # A replayed parent reuses the children of the task that it repeats.
         earlier_child = replays.earlier_child(self.tasks, self.records, parent, key)
         if parent is not None and earlier_child is not None and not replays.is_submitted_again(earlier_child, parent):
             return replays.receipt_for_repeat(earlier_child, document)
@@ -387,7 +388,7 @@ class Store:
         delay = _retry_delay(task, report)
         if delay is None or task.cancel_requested or task.is_past_deadline(self.now() + delay):
             self.move(task, TaskState.FAILED)
-        elif task.has_reconcile and task.retry["mode"] == "SAFE":
+        elif task.has_reconcile and task.retry["mode"] == "SAFE":  # Its reconcile function must decide first.
             self.move(task, TaskState.UNKNOWN)
         else:
             self._retry(task, delay)

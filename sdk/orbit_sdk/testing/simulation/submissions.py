@@ -92,6 +92,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
+    """Digest each option separately, so that a conflict can name those that differ."""
     payload = submission["payload"]
     if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
         return None
@@ -102,7 +103,6 @@ def call_digest_of(submission: dict[str, Any]) -> str | None:
 def integers(
     document: Mapping[str, Any], ranges: dict[str, tuple[int, int]], *, inside: str = ""
 ) -> dict[str, int | None]:
-    """`inside` is the path of `document`, for errors."""
     checked_values: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
         low, high = ranges[name]

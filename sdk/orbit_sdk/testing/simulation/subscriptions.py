@@ -49,10 +49,7 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 
 
 def _new_frames(orbit: OrbitClient, subscription: Subscription, depths: dict[str, object]) -> Iterator[bytes]:
-    """Yield the next events, the backlog of each queue that has changed, and a heartbeat with the next cursor.
-
-    `depths` has the backlog that was last yielded for each queue, and is updated here.
-    """
+    """`depths` has the backlog that was last yielded for each queue, and is updated here."""
     page = orbit.events(after=subscription.cursor)
     if subscription.events:
         for event in page.items:

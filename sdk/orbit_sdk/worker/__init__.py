@@ -20,7 +20,7 @@ Each entry imports only those below it.
 
 These packages share some terms:
 
-- A *handler* is the function that runs a task. A *replay* is a new task that repeats an ended one, its *original*.
+- A replay's *original* is the task that it repeats.
 - The worker *announces* its queues and handlers in `hello`, the first message of a connection, and the server accepts
   them with `welcome`.
 - A *report* is an attempt's outcome, as the worker sends it in a `finish` message.
@@ -29,6 +29,8 @@ These packages share some terms:
 - *Observers* are the log handlers, tracing and Django signal receivers that run after a handler. An attempt *lingers*
   if its outcome was reported while they or its cleanup still block.
 - A handler is *stuck* if it keeps running well after its attempt has lost its lease or timed out.
+- An attempt of a Celery task that is not safe to repeat is *awaited*: even after a lost lease, the task's next run
+  waits for its end. With `outlives_lease`, it also keeps its slot and is not killed.
 
 Times come from `elapsed()`, a monotonic clock.
 """

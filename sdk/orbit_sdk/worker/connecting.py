@@ -1,7 +1,8 @@
-"""Keeps a worker connected: opens each WebSocket, and carries frames between it and the protocol.
+"""Keeps a worker connected. `Connector` opens each WebSocket, and `Link` carries frames between it and the protocol.
 
 The *writer* is the asyncio task that sends the protocol's frames whenever it is woken. `Link.run` ends when the server
-confirms a drain with `drained`. A draining worker without a connection stops as soon as leaving would lose no result.
+confirms a drain with `drained`. A draining worker without a connection stops once it is *idle*: leaving would lose no
+result.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.messages import ProtocolViolation
 from orbit_sdk.worker.session.protocol import State, WorkerProtocol
 
-SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
+SEND_SECONDS_MAX = 10.0
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
 # The server sends `drained` only once an abandoned attempt's lease has expired, so the wait is limited.
 DRAINED_SECONDS = 1.0
@@ -206,7 +207,7 @@ class Link:
             self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer when the protocol next reviews its reserve, which it does not do during a backoff."""
+        """Wake the writer when the protocol must adjust the size of its reserve, but not during a backoff."""
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)
@@ -376,7 +377,6 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
-    """Return Orbit's reason for the refusal, or None if the response is not Orbit's."""
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None

@@ -1,7 +1,7 @@
 """Lets the rest of the SDK use the Django integration without importing Django.
 
-The *parts* are the writer of the outbox, the namespace's policy, the project's tenants, its completion records, and
-what `orbit_sdk.testing` needs of a project.
+The *parts* are the writer of the outbox, the namespace's policy, the project's tenants, its completion records, and the
+helpers and the default policy for `orbit_sdk.testing`.
 """
 
 from functools import cache

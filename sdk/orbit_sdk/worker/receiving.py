@@ -66,8 +66,7 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        # Only Celery's handlers set `outlives_lease`. `Attempt` explains these flags. An exclusive task cannot continue
-        # without its lease, because another task with its key may start.
+        # An exclusive task cannot continue without its lease, because another task with its key may start.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())

@@ -153,7 +153,7 @@ class Runtime:
                 attempt.fail_pending_steps()  # Its handler would wait forever for the server to confirm a step.
             threads_can_end = not unfinished and not self._attempts.stuck
             self._runners.stop(join_threads=threads_can_end)
-            # While any of the tasks' code still runs, the guard stays open, to kill its subprocesses at the exit.
+            # The guard kills the tasks' subprocesses at the exit, so it stays open while any of their code runs.
             if not unfinished and not self.has_stuck_handlers:
                 orphan_guard.close()
             self._publisher.close()

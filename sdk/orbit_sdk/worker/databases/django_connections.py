@@ -30,7 +30,7 @@ _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled b
 _thread = threading.local()
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
 _borrowed_transactions: ContextVar[frozenset[str]] = ContextVar("orbit_borrowed_transactions", default=frozenset())
-_known: weakref.WeakSet[Any] = weakref.WeakSet()
+_known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads, which a fork must disown
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
 
 
@@ -38,7 +38,8 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
     """Reset a worker thread's connections before and after the block. A failure is printed, not raised.
 
-    With `keeps_own`, one that has run only own statements stays open beyond CONN_MAX_AGE, until the caller closes it.
+    With `keeps_own`, one that has run only Orbit's statements stays open beyond CONN_MAX_AGE, until the caller closes
+    it.
     """
     reset_connections(keeps_own=keeps_own)
     try:
@@ -78,6 +79,7 @@ def borrowed_blocks(alias: str) -> int | None:
 
 
 def has_own_transaction() -> bool:
+    """Whether the task has opened a transaction. A borrowed one does not count."""
     connections = _connections()
     if connections is None:
         return False
@@ -180,7 +182,7 @@ def is_in_a_django_project() -> bool:
 
 
 def known_connections() -> list[Any]:
-    return members_of(_known)  # This copy is safe even while another thread adds a connection.
+    return members_of(_known)  # This copy is safe while another thread adds a connection.
 
 
 def disown(inherited: list[Any]) -> None:
@@ -279,5 +281,5 @@ def _wait_for_writers(connection: Any, **signal_arguments: Any) -> None:
     if options.get("transaction_mode") is None:
         connection.transaction_mode = "IMMEDIATE"
     has_own_timeout = "timeout" in options or "busy_timeout" in options.get("init_command", "").lower()
-    if not has_own_timeout:  # The default of five seconds is too short for a turn after every other slot.
+    if not has_own_timeout:  # A task may wait for all other slots, which can outlast the default of five seconds.
         connection.connection.execute(f"PRAGMA busy_timeout = {TASK_WAIT_SECONDS * 1000:.0f}")

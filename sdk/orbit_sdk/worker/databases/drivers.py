@@ -53,7 +53,6 @@ def is_closed(session: Any) -> bool:
 def is_read_only(session: Any, vendor: str) -> bool:
     with session.cursor() as cursor:
         cursor.execute(_READ_ONLY_SETTINGS[vendor])
-        # The last column is the setting's value.
         return any(row[-1].lower() != "off" for row in cursor.fetchall())
 
 

@@ -104,7 +104,10 @@ def project_statements() -> AbstractContextManager[object]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Keep the check due for the task's first query, because the session can die after the block's statements."""
+    """Keep the block's statements from using up the check before the task's first query.
+
+    The session can die between the two.
+    """
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
         yield
@@ -160,8 +163,8 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # The session is checked before the next statement, and again, unless it `has_served_task`, before the task's
-        # first query.
+        # After a task, the session is checked before the next statement. If that is an own statement, it is checked
+        # again before the next task's first query, which sets `has_served_task`.
         self._is_check_due = False
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
@@ -173,7 +176,7 @@ class Guard:
     def _install(self) -> None:
         connection = self._connection
         connection.wrap_database_errors = self
-        # `_note_use` gets None instead, unless other code has already replaced the method on this very object.
+        # `_note_use` gets the earlier wrapper, if other code has put one on this very object.
         connection.ensure_connection = partial(self._note_use, vars(connection).get("ensure_connection"))
         for name, wrapper in (
             ("get_connection_params", self._with_connect_timeout),
@@ -195,6 +198,7 @@ class Guard:
         self.has_served_task = False
 
     def end_work(self) -> None:
+        """Close a useless session after a task or a block of own statements."""
         if self._was_cut:
             self._doublings = min(self._doublings + 1, DOUBLINGS_MAX)
         else:

@@ -25,7 +25,7 @@ class SharedConnection:
     def __init__(self, alias: Callable[[], str]) -> None:
         self._alias = alias
         self._connections = import_module("django.db").connections
-        self._lock = threading.Lock()  # The borrower holds it from `_take` until `_give_back`.
+        self._lock = threading.Lock()
         self._shared: Any = None
         self._expires_at = 0.0
         self._displaced: Any = None

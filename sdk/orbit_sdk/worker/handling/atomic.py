@@ -84,10 +84,7 @@ def run_atomic_task(
     *,
     may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
-    """Return the committed result, or else call `function`.
-
-    After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes.
-    """
+    """After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes."""
     has_begun = False
 
     def call() -> str:

@@ -1,8 +1,13 @@
 """Submits the child tasks of a handler, for `Context`.
 
+Every attempt repeats its calls, so a child needs the same idempotency key each time. The handler's own calls are
+numbered, in a separate series (*scope*) for each step.
+
 A *branch* is a thread or an asyncio task that the handler starts. Its children's keys are derived from their content,
-so a changed child would look new and run twice. So a branch submits a new child only once this attempt has repeated the
-recorded ones.
+so a changed child would look new and run twice. So these keys are recorded, and a branch submits a new child only once
+this attempt has *reached*, or repeated, all recorded ones.
+
+After a cancel, a `CancelCheck` refuses new children, except those that *undo* earlier work.
 """
 
 from collections.abc import Callable, Iterable
@@ -62,13 +67,12 @@ class _Publication:
         keys, steps = self.parent._child_keys, self.parent._steps
         key = keys.next_in_branch(scope, self.child)
         yield from self._move_on()
-        if self.parent.attempt > 1:
+        if self.parent.attempt > 1:  # An earlier release may have given this child a numbered key.
             arguments = (scope, key, self.child, self._find, self._send)
             accepted = yield Call(keys.repeat_numbered, arguments, blocks=True)
             if accepted is not None:
                 return accepted
-        # Later attempts skip a finished step, and may not be cleaning up after a cancel, so they would never repeat
-        # this child.
+        # Later attempts skip a finished step, and may not undo, so they would never reach this child.
         if steps is None or steps.may_be_in_step or self.check.is_undo:
             return (yield from self._submit(key, is_derived=True))
 
@@ -82,11 +86,12 @@ class _Publication:
         return accepted
 
     def _move_on(self) -> Work:
+        """Record the exceptions of steps that the task has caught, because the child may depend on them."""
         if self.parent._steps is not None:
             yield from self.parent._steps.move_on()
 
     def _submit(self, key: str, *, is_derived: bool) -> Work:
-        # A canceled task may not add children. It may repeat earlier ones, to reach the code that undoes their work.
+        # A canceled task may repeat its earlier children, to get to the code that undoes their work.
         is_repeat = self.check.refuses and self.parent.attempt > 1 and (yield from self._exists(key))
         if not is_repeat:
             if self.parent._steps is None:

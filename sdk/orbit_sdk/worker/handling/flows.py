@@ -34,7 +34,6 @@ _CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
-    """If a part fails, the flow fails with that part's error."""
     try:
         flow = expanded(payload["flow"])
         result = _run(ctx, flow, payload.get("given", []))

@@ -62,7 +62,7 @@ class Handler:
     middleware: EnterMiddleware | None = None  # wraps the reconcile functions of its steps
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`.
     sensitive: bool = False
-    # A lost lease neither kills such a Celery handler nor frees its slot, unless the task is repeatable or exclusive.
+    # Set for Celery's handlers, whose attempts can be awaited.
     outlives_lease: bool = False
     # Called after the worker has killed the handler's process, as for a Celery time limit.
     on_kill: Callable[[Context, Report], None] | None = None

@@ -133,7 +133,7 @@ class Child:
                 # around that function is allowed to finish.
                 continue
             if attempt.is_awaited and attempt.must_stop:
-                # This Celery task has lost its lease and may not continue. Its next run waits for its end.
+                # The server has not allowed it to continue without its lease.
                 break
             if context.cancel_reason != sent_cancel_reason:
                 # The child must be told first, because the overseer can block on a database.

@@ -242,10 +242,7 @@ def _clear(frame: FrameType) -> bool:
 
 
 def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
-    """Give a workflow's `enqueue()` calls idempotency keys, so that later attempts enqueue nothing twice.
-
-    `when` says whether the task is declared with steps.
-    """
+    """Give a workflow's `enqueue()` calls idempotency keys, so that later attempts enqueue nothing twice."""
     if not when or ctx._steps is None:
         return nullcontext()
     workflow = workflow_calls.Workflow(

@@ -62,7 +62,7 @@ def _find_answer(
     task = context.task
     try:
         function = _bound_function(inquiry, handler, context)
-        # A task's own reconcile function is already wrapped in its middleware.
+        # Only a step's inquiry has a `call`. A task's reconcile function is already wrapped in its middleware.
         with nullcontext() if inquiry.call is None else _middleware_of_step(handler, context):
             return_value = function()
             if inspect.isawaitable(return_value):

@@ -95,6 +95,7 @@ class _LastingLoop:
         return result
 
     def held_up_seconds(self) -> float:
+        """Return for how long one attempt has blocked others."""
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
 
     # -- In the attempt's thread

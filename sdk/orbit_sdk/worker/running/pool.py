@@ -58,7 +58,7 @@ class Pool:
         self._options = options
         self._lock = threading.RLock()
         self._children: dict[int, Child | None] = {}  # by index; None while it is being started
-        self._idle: list[Future[Child]] = []
+        self._idle: list[Future[Child]] = []  # including those that are still starting
         self._busy: set[Child] = set()
         self._replacing: list[threading.Thread] = []
         self._is_closed = False

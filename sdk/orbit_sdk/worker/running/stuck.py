@@ -1,7 +1,8 @@
 """Tracks the attempts whose code blocks: stuck handlers, and lingering attempts. Python cannot kill their threads.
 
 The server keeps some tasks RUNNING while their handler is stuck (`Attempt.keeps_place`), and other tasks may wait for
-them. Such a handler is *hopeless* once it has outlasted its time limit by far. Only a restart then ends its task.
+them. Such a handler is *hopeless* once it has far outlasted its timeout (`hard_deadline`) or its task's deadline
+(`expires_at`). Only a restart then ends its task.
 """
 
 from orbit_sdk.errors import OrbitError
@@ -60,7 +61,7 @@ class StuckHandlers:
         return None
 
     def newly_stuck(self, now: float) -> list[Attempt]:
-        """An expiry by the worker's clock alone does not count, because the server may still accept the result."""
+        """A lease that has expired only by the worker's clock is not `lost`: the server may still accept the result."""
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:

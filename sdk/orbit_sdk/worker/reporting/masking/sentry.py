@@ -93,7 +93,7 @@ def _drop_variables(item: Item, *, only_orbits: bool) -> None:
     for frame in _frames_in(item):
         if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
             frame.pop("vars", None)
-    for query in (item, *(item.get("spans") or ())):  # A query is the item itself, or one of its spans.
+    for query in (item, *(item.get("spans") or ())):
         data = query.get("data")
         if isinstance(data, dict) and "db.params" in data:
             sql = str(query.get("message") or query.get("description"))

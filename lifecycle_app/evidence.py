@@ -26,7 +26,7 @@ class Kind(StrEnum):
     NODE_ERROR = "NODE_ERROR"
 
 
-# Only the latest entries of repeatable kinds are kept. The entry for the call itself is never dropped.
+# Only the latest entries of repeatable kinds are kept.
 _KEPT = {Kind.LOOKUP: EVIDENCE_LOOKUPS_MAX, Kind.REPORT: EVIDENCE_REPORTS_MAX, Kind.NODE_ERROR: EVIDENCE_REPORTS_MAX}
 
 

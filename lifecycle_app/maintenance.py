@@ -60,7 +60,7 @@ def _beat_and_sweep(owner: Owner) -> None:
 
 
 class LifecycleMaintenance:
-    """Call `recover_first()` once, then `start()`."""
+    """Call `recover_first()` once, then `start()`. `order` withholds all commands until a recovery has succeeded."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class LifecycleMaintenance:
         self._refused: str | None = None
         self._uncommitted_since: float | None = None
         self._is_beat_failing = False
-        # A process without an upstream submits nothing. It keeps recovering for others only if there are intents.
+        # Without an upstream, this process submits nothing, so its recovery loop stops unless there are intents.
         self._is_used = settings.ORBIT.upstream_url is not None
         self._recovery = Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load)
         self._loops = [Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load), self._recovery]
@@ -89,7 +89,7 @@ class LifecycleMaintenance:
             self._loops.append(Loop("silent nodes", RETIRE_SWEEP_SECONDS, ownership.retire_silent_nodes, load=load))
 
     def recover_first(self) -> None:
-        if first_start.holds_work():
+        if first_start.holds_work():  # The database is empty, and `migrate` has not finished.
             self._order.recovery_ended(NOT_MIGRATED)
             return
         self._beat(NodeState.STARTING)
@@ -128,7 +128,7 @@ class LifecycleMaintenance:
                 wakeups.DELIVER.set()
             if not self._is_used:
                 self._recovery.ask_to_stop()
-        except DATABASE_ERRORS as error:  # startup continues after any database error, but nothing is dispatched
+        except DATABASE_ERRORS as error:  # Startup continues after any database error.
             self._recovery_failed(error)
 
     def _recovery_failed(self, error: Exception) -> None:

@@ -1,17 +1,10 @@
-"""The client of the upstream: sends a creation request, and classifies the answer as done, refused or unknown.
+"""The client of the upstream: sends a creation request, and classifies the answer as accepted, refused or unknown.
 
-An *adapter* implements `Upstream`, which has three calls. `prepare` and `lookup` only read. `submit` has the side
-effect and must never be repeated: it makes one request and classifies the response. Any ambiguous outcome is UNKNOWN.
+An *adapter* implements `Upstream`. `prepare` and `lookup` only read. `submit` has the side effect and must never be
+repeated, so any ambiguous outcome is UNKNOWN.
 
-    answer to submit                                         outcome
-    200 or 201 with a JSON object                            ACCEPTED
-    4xx                                                      REFUSED
-    anything else: 5xx, a redirect, another 2xx, a body      UNKNOWN
-    that is not a JSON object, timeout, connection error
-
-Concurrent calls are limited, so that a slow upstream cannot occupy every API thread. When all slots are taken, a caller
-waits for one only if the upstream is responding quickly. A thread that waits for a slot is as unavailable to other
-requests as one that waits for the upstream.
+Concurrent calls are limited, so that a slow upstream cannot occupy every API thread. A thread that waits for a slot is
+occupied too, so it waits only while the upstream is responding quickly.
 """
 
 import threading
@@ -209,7 +202,6 @@ class UpstreamLimiter:
 
     @contextmanager
     def slot(self) -> Iterator[None]:
-        """Raises Unavailable if no slot will be free soon."""
         call = object()
         with self._freed:
             self._wait_for_slot()

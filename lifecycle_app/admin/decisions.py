@@ -28,7 +28,6 @@ _KINDS: dict[str, StrOrPromise] = {
     Kind.REPORT: _("Storage node report"),
     Kind.NODE_ERROR: _("Storage node error"),
 }
-# Facts that are not listed here come last, labeled with their keys.
 _FACTS: dict[str, StrOrPromise] = {
     "request": _("Request"),
     "result": _("Outcome"),

@@ -93,7 +93,7 @@ class StorageNodeAdmin(OrbitModelAdmin):
 
 @admin.register(models.RecoveryRun)
 class RecoveryRunAdmin(OrbitModelAdmin):
-    # A row is the result of one server's latest startup recovery, so it belongs to no tenant.
+    # A recovery belongs to a server, not to a tenant.
     tenant_path = NO_TENANT
     list_display = ("orbit_node_id", "succeeded", "error", "created_at")
 

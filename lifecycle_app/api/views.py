@@ -62,7 +62,6 @@ _REQUESTER: Final[Schema] = text(
     1, limits.REQUESTER_LENGTH_MAX, description="Printable characters, compared byte for byte."
 )
 
-# Each description begins with the kinds of evidence that have the member.
 _EVIDENCE: Final[Schema] = open_object(
     required={"kind": one_of([kind.value for kind in Kind]), "at": ref("Instant")},
     optional={

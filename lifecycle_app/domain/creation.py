@@ -39,8 +39,8 @@ from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
 
-# The states that the upstream's response can find. During a slow call, recovery can make the intent UNKNOWN, and an
-# operator can then mark it as submitted, or release it so that no state matches.
+# The states that the upstream's response can find. During a slow call, recovery can make the SUBMITTING intent UNKNOWN,
+# and an operator can then mark it as submitted, or release it so that no state matches.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
 _RESOLVED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
@@ -63,7 +63,7 @@ class Generation:
         """
         if upstream is None:
             raise Unavailable("no upstream is configured")
-        with in_flight(self.operation_id):
+        with in_flight(self.operation_id):  # keeps this process's recovery away
             self._reserve()
             crash_points.point("lifecycle.create.reserved")
             try:
@@ -139,8 +139,8 @@ class Generation:
         return existing
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
-        """Returns None, and submits nothing, if this process stalls during or after the commit of SUBMITTING. Another
-        server may by then have made the intent UNKNOWN, and an operator may have marked it as not submitted.
+        """Prepares and submits. Returns None instead if this process stalls around the commit of SUBMITTING, because
+        another server may have made the intent UNKNOWN, and an operator may have released it.
         """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")
@@ -158,7 +158,7 @@ class Generation:
             return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
 
     def _begin_submit(self, prepared: Prepared) -> bool:
-        """Returns False if the reservation was lost; the upstream must not be called then."""
+        """Returns False if the reservation was lost."""
 
         def run(tx: Tx) -> bool:
             intent = self._locked(IntentState.RESERVED)
@@ -208,6 +208,7 @@ class Generation:
                 crash_points.point("lifecycle.create.before_submitted")
             return True
 
+        # A lost commit needs no retry, because `_record_unknown` then finds out the state.
         is_recorded = run_transaction(run)
         crash_points.point("lifecycle.create.submitted")
         if not is_recorded:

@@ -47,8 +47,7 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state not in COMMANDS:
             continue
-        # The nodes' unfinished rows are counted after the first lock, so that another process's assignments are
-        # included.
+        # Counting after the first lock includes another process's assignments.
         if load is None:
             load = unfinished_rows(tx, namespace_id)
         if not load:
@@ -61,6 +60,7 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
 
 
 def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
+    """Returns the *load*: each connected storage node's number of unfinished downloads."""
     nodes = with_connected(tx, StorageNode.objects.filter(namespace_id=namespace_id)).filter(is_connected=True)
     load = dict.fromkeys(nodes.values_list("pk", flat=True), 0)
     # COMPLETE sorts before every other status, so `>` means "not COMPLETE". Unlike `<>`, it reads only an index range.
@@ -73,7 +73,7 @@ def least_loaded(load: dict[str, int]) -> str:
 
 
 def with_work(connections: Collection[Connected]) -> list[Connected]:
-    """Returns the connections that have commands to send, with one query however many connections are idle."""
+    """Returns the connections that have unsent commands, in one query."""
     # Filter by namespace: listing a thousand idle connections would cost more than the query itself.
     rows = _waiting_in({connected.namespace_id for connected in connections}).filter(storage_node__isnull=False)
     local_ids = {connected.connection_id for connected in connections}
@@ -83,7 +83,7 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
 
 
 def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Command]:
-    """Marks the commands as sent on this connection, and returns them after the commit.
+    """Marks the commands as sent on this connection, and returns them.
 
     A legacy node's reports have no operation id, so the intent is marked `legacy`, which lets them apply.
     """

@@ -61,7 +61,6 @@ def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Ups
 
 
 def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> LookupResult | None:
-    """For LOOKUP, returns the upstream's answer."""
     if not verdict.reason.strip():
         raise InvalidArgument.field("reason", "must not be empty")
     if len(verdict.reason) > REASON_LENGTH_MAX:

@@ -2,9 +2,8 @@
 
 The node resends a report until it is acknowledged, so each leaves a *receipt* by which a repeat is recognized.
 
-Reports can be late or repeated, so `decide` follows the rules in docs/lifecycle/node-protocol.md: each entry is
-compared with the download's intent and row. The answer to a delete command is recognized by the deletion's own
-operation id, and its revision is not checked.
+Reports can be late or repeated, so `decide` follows the rules in docs/lifecycle/node-protocol.md. The answer to a
+delete command is recognized by the deletion's own operation id, and its revision is not checked.
 """
 
 from enum import Enum, auto

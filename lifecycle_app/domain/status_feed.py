@@ -1,10 +1,10 @@
 """Reads a namespace's event feed together with the status changes of its downloads.
 
-A `Notification` is stored without a position in the feed. The next reader *numbers* it: it takes a position from the
-namespace's counter, which task events share, so one cursor covers both.
+A `Notification` is stored without a position in the feed. The next reader *numbers* it from the namespace's counter,
+which task events share, so one cursor covers both.
 
-A reader can skip the history before a time `since`, in microseconds, where 0 skips nothing. It then numbers only the
-notifications from that time on, so older ones may remain without a position.
+A reader's `Place` is the last position that it has read, and a time `since` before which it skips the history (0 skips
+nothing). It numbers only the notifications from that time on, so older ones may remain without a position.
 """
 
 from collections.abc import Sequence

@@ -49,7 +49,9 @@ _NOT_READING = CloseReason.TIMEOUT, "the storage node is not reading its message
 
 
 class NodeGateway:
-    """A connection is *identified* once its node has authenticated."""
+    """A connection is *identified* once its storage node has authenticated. `order` allows connections once the
+    startup's recovery was tried, and commands once it has succeeded.
+    """
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
 
@@ -57,7 +59,7 @@ class NodeGateway:
         self._load = load
         self.owner = owner
         self.order = order
-        # Each connection has at most one job in this pool at a time.
+        # Each connection has at most one job here, but one application may fill only part of the queue.
         self.pool = BoundedPool(
             "orbit-nodes",
             threads=POOL_THREADS,
@@ -76,7 +78,6 @@ class NodeGateway:
         self._stopping = threading.Event()
 
     def open(self) -> None:
-        """Raises StartOrderViolation before recovery was tried."""
         self.order.connections_begin()
         threading.Thread(target=self._deliver_until_stopped, name="orbit-deliver", daemon=True).start()
         NodeGateway.current = self
@@ -100,7 +101,7 @@ class NodeGateway:
         """
         with self._lock:
             excess = len(self._open) - self.connections_max
-            if excess >= 0:  # The limit is reached. Connections that are being closed still count.
+            if excess >= 0:  # Connections that are being closed still count.
                 anonymous = self._oldest_unauthenticated()
                 # A closed connection keeps its file descriptor briefly, and a flood must not use up the spare ones.
                 too_many_closing = excess >= limits.CLOSING_CONNECTIONS_MAX
@@ -268,7 +269,7 @@ class NodeConnection:
         self.connected: Connected | None = None
 
     async def feed(self, data: bytes | None) -> None:
-        """Queues received bytes; None means a disconnect. Waits while the queue of an open connection is full."""
+        """None means a disconnect. Waits while the inbox is full."""
         if not self._has_run_ended:
             await self._inbox.put(data)
 
@@ -336,7 +337,7 @@ class NodeConnection:
                 return await self._negotiated(self.connected, event)
             case TaskReport() if self.connected:
                 await self._reported(self.connected, event)
-            case FrameType():
+            case FrameType():  # a frame that Orbit does not parse
                 telemetry.legacy_message_ignored(self._name, int(event))
             case Closed():
                 self._close_event = event
@@ -393,7 +394,7 @@ class NodeConnection:
             except OSError:
                 await self._end(*_NOT_READING)
         self.has_unsent_commands = False
-        if len(commands) >= DELIVERY_BATCH:
+        if len(commands) >= DELIVERY_BATCH:  # There may be more.
             wakeups.DELIVER.set()
 
     async def _end(self, reason: CloseReason, detail: str) -> None:

@@ -237,8 +237,6 @@ def _status(entry: _Members) -> NodeStatus:
 
 
 class FrameType(IntEnum):
-    """Types 0 to 9 belong to the legacy protocol."""
-
     IDENTITY = 0
     DOWNLOAD_POST = 1
     DELETE_GALLERY = 2
@@ -311,7 +309,6 @@ class FrameDecoder:
         self._buffer += data
 
     def next_frame(self, lengths_max: Mapping[FrameType, int] = LENGTHS_MAX) -> Frame | None:
-        """Returns the next frame, or None while it is incomplete. An invalid header raises FrameRefused at once."""
         if self.buffered < FRAME_HEADER_BYTES:
             return None
         frame_type, length = read_header(self._buffer, self._at, lengths_max)

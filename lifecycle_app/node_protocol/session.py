@@ -126,7 +126,6 @@ class NodeSession:
             raise ValueError(f"no command may be sent in state {self.state.name}")
 
     def acknowledge(self, *, report_id: str, result: AckResult) -> None:
-        """Call this only after the report's changes are committed."""
         if self.state is SessionState.V2:
             self._output += messages.build_ack(report_id, result)
 

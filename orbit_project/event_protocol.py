@@ -45,7 +45,7 @@ class CloseCode(IntEnum):
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
-# SUBMITTING is never announced. The schema below adds RELEASED.
+# SUBMITTING is never announced.
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
 ]

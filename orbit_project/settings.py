@@ -164,7 +164,6 @@ AUTH_PASSWORD_VALIDATORS = [
 FORMAT_MODULE_PATH = ["orbit_project.formats"]
 LOGIN_URL = "admin:login"
 LOGIN_REDIRECT_URL = "admin:index"  # for users who open the login page directly
-# Five wrong passwords temporarily lock out that combination of user and address, and no other.
 AUTHENTICATION_BACKENDS = ["axes.backends.AxesStandaloneBackend", "django.contrib.auth.backends.ModelBackend"]
 AXES_FAILURE_LIMIT = 5
 AXES_COOLOFF_TIME = timedelta(minutes=10)

@@ -1,7 +1,4 @@
-"""`python -m orbit_project.config`: validates the settings in the environment without loading Django.
-
-It prints one line for each problem and exits with status 1.
-"""
+"""`python -m orbit_project.config`: validates the settings in the environment without loading Django."""
 
 import os
 

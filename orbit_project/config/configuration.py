@@ -424,7 +424,7 @@ RELATIONS: Final[tuple[Relation, ...]] = (
 
 
 def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configuration:
-    """`base` is where the default SQLite file is looked for. One ConfigurationError names all the problems."""
+    """`base` is where the default SQLite file is looked for."""
     problems = list(_unknown_names(environ))
     # If the variables come from an `.env` file, the first name may begin with a byte order mark, so names are trimmed.
     # If a name occurs both with and without the mark, the one without it wins.
@@ -475,7 +475,7 @@ def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Co
             "retain_audit_days", min(before_derived["retain_tasks_days"], before_derived["retain_audit_days"])
         ),
     }
-    # `given` and `overrides` are repeated so that they also win over `derived`.
+    # `given` and `overrides` also win over `derived`.
     return Configuration(**{**before_derived, **derived, **given, **overrides}, given=given)
 
 

@@ -59,7 +59,7 @@ class DatabaseUrl:
 
     @property
     def ssl_mode(self) -> str | None:
-        """The TLS mode. A TLS file makes full verification the default. None leaves TLS to the client library."""
+        """None leaves TLS to the client library."""
         has_tls_file = any(name in TLS_FILE_OPTIONS for name in self.option)
         return self.option.get("ssl_mode", "VERIFY_IDENTITY" if has_tls_file else None)
 

@@ -56,7 +56,6 @@ def _mysql_driver_problem() -> str | None:
 
 
 def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
-    """A relative SQLite path starts at `base`."""
     common = {
         # Pool threads keep their connections open. Orbit's database backends check idle connections themselves.
         "CONN_MAX_AGE": None,

@@ -1,7 +1,6 @@
 """Configures logging, with structlog in front of the standard library, and tracing with OpenTelemetry.
 
-OpenTelemetry's library reads the standard `OTEL_…` variables itself. It is imported only if an exporter endpoint is
-set.
+OpenTelemetry's library reads the standard `OTEL_…` variables itself.
 """
 
 import contextlib

@@ -66,7 +66,7 @@ def choice(*words: str, aliases: Mapping[str, str] | None = None) -> Kind:
 
 
 def text(shortest: int, longest: int) -> Kind:
-    """Printable ASCII without blanks: secrets and tokens. Quotes are part of the value."""
+    """A secret or a token. Quotes are part of the value."""
     expected = f"{shortest} to {longest} printable ASCII characters without spaces"
     return replace(_kind(expected, re.compile(rf"[\x21-\x7e]{{{shortest},{longest}}}").fullmatch), clean=trimmed)
 

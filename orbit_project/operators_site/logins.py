@@ -1,11 +1,10 @@
 """Logs operators in: the login form, the address under which failures are counted, and single-use links.
 
-The theme imports the form while it creates the admin site. The form therefore cannot be in a module with admin pages,
-which need that site to exist.
+The theme imports the form while it creates the admin site, so the form cannot be in a module with admin pages.
 
-The links are for development. They are signed, last ten minutes, and need debug mode and a local client. A link
-contains the time of the account's last login. Using the link changes that time in one conditional update, so a second
-use fails.
+The links are for development, and skip the second factor. They need a local client and debug mode, which the settings
+allow only on loopback. A link contains the time of the account's last login. Using it changes that time in one
+conditional update, so a second use fails.
 """
 
 from ipaddress import ip_address
@@ -96,6 +95,7 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
         raise Http404
     if User.objects.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:
         raise Http404
+    # Django needs a backend to be named, because the settings list two.
     login(request, user, backend="django.contrib.auth.backends.ModelBackend")
     return redirect("admin:index")
 

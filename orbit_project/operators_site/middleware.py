@@ -1,12 +1,10 @@
 """Middleware for pages: sessions, languages, users, messages, security headers and CSRF failures.
 
-An API request carries its credential in a header and needs no session, language, user or messages. Skipping those saves
-much of Django's overhead per request. The admin's system checks require Django's own middleware classes, and accept
-these subclasses instead.
+An API request needs no session, language, user or messages, and skipping those saves much of Django's overhead. The
+admin's system checks require Django's own middleware classes, and accept these subclasses instead.
 
-There are three content security policies. JSON responses may load nothing. Pages may load only files from this node.
-The admin site also allows what its theme requires: `'unsafe-eval'` for script expressions, and inline style attributes.
-Inline scripts are never allowed.
+The admin site's content security policy allows what its theme requires: `'unsafe-eval'` for script expressions, and
+inline style attributes. Inline scripts are never allowed.
 """
 
 from collections.abc import Awaitable, Callable

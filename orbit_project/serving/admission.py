@@ -6,7 +6,7 @@ next one by its estimated cost divided by the share. A caller with too many wait
 overload it is marked as *flooding*.
 
 A *check* measures how late the event loop runs a timer, and `adjust_share` sets the share from that. It is infinite
-while the loop is on time, or while no quiet tenant would benefit from a limit.
+while the loop is on time, or while a limit would protect no other tenant.
 
 Workers' reports never wait, because leases keep running. Their cost delays the tenant's next claims instead. Sockets
 are always read, because behind a proxy the next request on a connection may be another tenant's.
@@ -92,7 +92,7 @@ class _Account:
         could start before the first real cost is known.
         """
         if self.caller in load.flooding:
-            share -= SHARE_OF_REFUSALS  # Rejecting its flood takes processor time too, which comes out of its share.
+            share -= SHARE_OF_REFUSALS  # Its refusals come out of its share.
         # The average divides by the smaller count, because either can be too high. `admitted` includes running jobs,
         # whose time is not in `seconds` yet. `done` includes workers' reports, which are never admitted: their cost
         # must be charged to the claims.
@@ -220,13 +220,14 @@ class Throttle:
         return sum(len(queue) for account in self._accounts.values() for queue in account.waiting.values())
 
     def _would_limit_help(self, tenants: set[Hashable], equal_share: float) -> bool:
-        """Whether there is a quiet tenant to protect, and another caller to protect it from."""
+        """Whether there is a tenant within its share to protect, and another caller to protect it from."""
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal_share)}
         quiet_tenants = tenants - busy
         has_other_caller = len(tenants | busy) > 1  # another tenant, or a busy client without a token
         return bool(quiet_tenants) and has_other_caller
 
     def _publish(self) -> None:
+        """Tells the pools and loops, through `load`, whom to hold back."""
         self.load.is_heavy = self.share < HALF
         accounts = []
         if self.load.is_heavy:

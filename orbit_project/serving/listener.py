@@ -1,7 +1,7 @@
 """Receives and sends the PostgreSQL notifications with which servers announce new events, in one thread.
 
 A server may poll less only while notifications reach it, and every live server sends them. A *probe* tests both: if
-every live server has a listener, it sends itself an *echo*, whose arrival renews the trust in notifications.
+every live server has a listener, it sends itself an *echo*, whose arrival renews the pace's trust.
 """
 
 import asyncio
@@ -74,7 +74,7 @@ class Listener:
         self._cleanup.close()
 
     def _announce(self) -> None:
-        """Any thread may call it. A server that is alone has nobody to notify."""
+        """Tells the other servers, if there are any, that this one has committed events. Any thread may call it."""
         if not self._is_alone:
             self._request_notification()
         self._in_loop(self._pace.note_own_notification)
@@ -91,7 +91,7 @@ class Listener:
         borrow_for(LISTENER_KEY)
         channel = backend_of(connections[DATABASE]).channel
         while channel is not None and not self._stopping.is_set():
-            if first_start.holds_work():
+            if first_start.holds_work():  # The database is not migrated yet.
                 self._stopping.wait(RECONNECT_SECONDS)
                 continue
             try:

@@ -44,12 +44,12 @@ from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
 
 COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to store the last counts
-FOLDING_STOP_SECONDS = 3.0  # the same for the last run of the loop `ranking`
+FOLDING_STOP_SECONDS = 3.0  # the same for the last runs of `folding` and `ranking`
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
-# A sequence is *rechecked* for its next task at `recheck_at`. The server that sets this also sets `recheck_expected`,
-# but a command or a stopped server cannot, so every tenth poll reads the table.
+# A sequence is *rechecked* for its next task at `recheck_at`, by the loop "resource keys". A server that sets this time
+# also sets its own `recheck_expected`. A command or a stopped server cannot, so every tenth poll reads the table.
 _SEQUENCES_PERIOD: Final = 10
 
 
@@ -60,7 +60,8 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("sweep", 0.5, sweeper.step, wake=sweeper.wakeup, load=load, due_at=sweeps.next_due_at),
         Loop("resource keys", 1.0, _recheck_keys_and_sequences, load=load),
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
-        Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),  # Once a plan has fired, more may be due.
+        # A plan is a schedule. Once one has fired, more may be due.
+        Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),
         Loop("webhooks", 1.0, Deliveries().step, load=load),
         Loop("erasure", 1.0, erase_due, load=load),
         Loop("bulk operations", 2.0, bulk.run_step, load=load),

@@ -67,7 +67,9 @@ class Part(Protocol):
 
 @dataclass(eq=False)
 class Node:
-    """`websocket_paths` maps each WebSocket path to its maximum message size."""
+    """`websocket_paths` has each path's maximum message size. `changed` finds the long polls that can be answered,
+    `owner_of` finds a token's application, and `relay` brings hints into the event loop.
+    """
 
     configuration: Configuration
     roles: Sequence[str]

@@ -1,13 +1,12 @@
 """Sends the outboxes of Django projects from inside a node, so that a project needs no process for it.
 
-`ORBIT_OUTBOXES` lists the projects' databases, and each gets a loop that runs the rounds of the relay in
-`tasks_app.contract.outbox`. Only the rows of the project's main `TASKS` alias are sent. In each *round*, the relay
-sends a batch of *rows* (entries and commands), and erases the sensitive arguments of ended tasks.
+Each database in `ORBIT_OUTBOXES` gets a loop that runs the relay of `tasks_app.contract.outbox`. In each *round*, the
+relay sends a batch of *rows* (entries and commands), and erases the sensitive arguments of ended tasks.
 
 Different requests, or *forms*, can represent the same call of a Django task. The payload has an `id` only if the call
-went through the outbox. Its priority *level* depends on the SDK's release, and on whether the sending process knew the
-namespace's policy. So after an idempotency conflict, the relay tries each form that the first request may have had.
-`orbit_sdk.contrib.django.defining.submissions` lists the same forms for the SDK's relay.
+went through the outbox. The *level*, Orbit's priority for Django's, depends on the SDK's release, and on whether the
+sender knew the namespace's policy. So after an idempotency conflict, the relay tries each form that the first request
+may have had. `orbit_sdk.contrib.django.defining.submissions` does the same for the SDK's relay.
 """
 
 import json
@@ -53,7 +52,8 @@ from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 
 POLL_SECONDS: Final = 0.2
-_MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the project's main `TASKS` alias
+# the column `destination` for the project's main `TASKS` alias, the only one that is sent
+_MAIN_DESTINATION: Final = ""
 _METRIC_LABELS: Final[dict[str, str]] = {Status.DONE: "sent", Status.LATER: "later", Status.UNANSWERED: "later"}
 
 _PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
@@ -128,7 +128,7 @@ class Outbox:
 
 
 class _ThisServer(Orbit):
-    """Passes a relay's rows to the domain, as an operator of the namespace `application/namespace`."""
+    """The relay's link to Orbit. It calls the domain directly, as an operator of `application/namespace`."""
 
     log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 
@@ -150,7 +150,7 @@ class _ThisServer(Orbit):
         return answers
 
     def _is_outage(self, attempts: int) -> bool:
-        return False  # If this server's database fails, so does every other relay.
+        return False  # Back off, because no other relay can succeed while this server's database fails.
 
     def has_ended(self, task_id: str) -> bool:
         # A missing task may have been lost in a restore, and `orbit_recover` then needs its entry.
@@ -158,6 +158,7 @@ class _ThisServer(Orbit):
         return task is not None and task.state in FINAL_STATES
 
     def release(self, keys: Sequence[str]) -> Release:
+        """Return the keys whose tasks retention has deleted, so that their entries can go too."""
         return succeeded_tasks.release_generated_keys(self._principal(), keys)
 
     def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None:
@@ -187,7 +188,7 @@ def _reconsidered(principal: Principal, queue_ids: dict[str, str], row: Row, ans
 
 
 def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:
-    """Return the socket's name for the project's main `TASKS` alias. A relative SQLite path starts at `base`."""
+    """Return the name of the socket on which the project announces its commits."""
     name = os.path.join(base, database.name) if database.engine == "sqlite" else database.name
     port = str(database.port or "")
     return socket_address(engine=database.engine, name=name, host=database.host, port=port, destination="")
@@ -229,9 +230,10 @@ class WakeUp(threading.Event):
 
 
 def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> str | None:
-    """Return the ID of the task that has `key`, if it is the same call as `request`. The key must be in use.
+    """Return the ID of the task that has `key`, if it is the same call as `request`.
 
-    A deploy can change a task's options, so a task that differs only in them counts as the same call.
+    The key must be in use, so that submitting a form only compares it. A deploy can change a task's options, so a
+    difference in those is ignored.
     """
     for form in equivalent_forms(request) or [request]:
         try:

@@ -56,8 +56,6 @@ MAINTENANCE_STOP_SECONDS = 1.0
 
 
 class LoopsPart:
-    """Runs loops as a part of the node."""
-
     is_drained = True
     attempts_running = 0
 
@@ -149,12 +147,12 @@ def _metrics_part(load: Load) -> LoopsPart:
 def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
     parts: list[Part] = []
     dialect = backend_of(connections[DATABASE]).dialect
-    if not dialect.has_single_writer:
+    if not dialect.has_single_writer:  # Concurrent writers would contend for a queue's row.
         count_parts_loop = folding(incarnation, load)
         key_ranks_loop = ranking(load)
         both_loops = [count_parts_loop, key_ranks_loop]
         parts.append(LoopsPart(count_parts_loop.name, both_loops, stop_seconds=FOLDING_STOP_SECONDS))
-    if dialect.needs_bookmarks:
+    if dialect.needs_bookmarks:  # Index scans must skip PostgreSQL's dead rows.
         parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
     return parts
 

@@ -16,8 +16,7 @@ HEAD_SECONDS = 10  # from the connection, or the first byte of a further request
 REQUEST_SECONDS = 30  # until the last byte of the body; a total, so sending slowly does not extend it
 KEEP_ALIVE_SECONDS = 75  # idle between two requests
 UNREAD_RESPONSE_SECONDS = 30  # a response that the client does not read
-# After a refusal, incoming data is read and dropped for this long. Closing at once would send a TCP reset, and the
-# client could lose the response.
+# After a refusal, incoming data is read and dropped for this long (see `OrbitChannel.refuse`).
 LINGER_SECONDS = 2
 LINGER_BYTES = 2 * 1024 * KIB  # the most that is dropped in that time, before the connection is aborted
 HANDSHAKE_SECONDS = 5  # a WebSocket handshake, credential included

@@ -108,10 +108,7 @@ class Command(DjangoMigrate):
     def _wait_only_if_needed(
         self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
     ) -> None:
-        """Reports the wait for the migration lock, or raises _NothingToMigrate if this release has nothing to do.
-
-        The lock's holder may be a later release, whose migration takes hours.
-        """
+        """The holder of the migration lock may be a later release, whose migration takes hours."""
         # With an app label, the user may be asking to reverse migrations, which is work even if none is missing.
         may_have_work = options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)
         if not may_have_work:

@@ -1,8 +1,9 @@
 """`manage.py orbit_recover`: makes a database that was restored from a backup safe to use.
 
-The *objections*, the reasons why the command must not run, are reported together, mostly with the exit status 2. The
-status is 3 if some tasks could not be recovered. A backup that was loaded in a new place is a copy, which the recovery
-confirms.
+A task that may have run since the backup gets a `Fate`. Tasks that the backup lacks are *lost*, and are recovered from
+the projects' outboxes. A backup that was loaded in a new place is a copy, which the recovery confirms.
+
+The *objections*, the reasons why the command must not run, are reported together.
 """
 
 import argparse
@@ -167,10 +168,9 @@ def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
 
 
 def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError]:
-    """Objects if the project's database is a copy, or its outbox is not the one that has been sending to Orbit.
+    """Keeps a staging project, for example, from recovering its tasks into the production database.
 
-    This check is for an Orbit database that is not a copy. It keeps a staging project, for example, from recovering its
-    tasks into the production database.
+    Such a project's database is a copy although Orbit's is not, or its outbox is not the one that has been sending.
     """
     if project_copy_id is not None:
         yield CommandError(

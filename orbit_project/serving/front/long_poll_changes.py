@@ -12,7 +12,6 @@ IDS_PER_QUERY = 500
 
 def changed(waits: Sequence[Wait]) -> set[Key]:
     """Returns the keys that have moved past what was seen. Runs in a thread."""
-    # Of several waits for one key, the one that has seen the least decides.
     seen: dict[Key, int] = {}
     since: dict[Key, int] = {}  # the time before which a feed's events are skipped; 0 skips none
     for wait in waits:

@@ -52,7 +52,7 @@ class LongPolls:
     """Use it only from the event loop. Hints wake it for local changes, and it polls `changed` for those of other
     nodes.
 
-    While the node is idle (*quiet*), it polls feeds less often, but not tasks, which can change without an event.
+    A quiet node polls feeds less often, but not tasks, which can change without an event.
     """
 
     def __init__(
@@ -69,7 +69,10 @@ class LongPolls:
         self._is_draining = False
 
     async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
-        """Returns False after a change, True after a timeout or a drain, and None if it cannot wait at all."""
+        """Returns whether the next run is final, as after a timeout or a drain, or None if it cannot wait at all.
+
+        A change ends the wait only after `seconds_min`.
+        """
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
         free_places = server_limits.LONG_POLLS_MAX - self._held.total()

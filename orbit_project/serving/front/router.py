@@ -191,6 +191,7 @@ class HttpFront:
                     await asyncio.sleep(RERUN_RETRY_SECONDS)
 
     def _respond(self, exchange: OrbitRequest, key: str, response: Response) -> None:
+        # A client with too many failed authentications is slowed down like a flooding one.
         is_anonymous = key == exchange.head.caller.address
         if response.status == HTTPStatus.TOO_MANY_REQUESTS and is_anonymous:
             self._respond_later(exchange, key, response)

@@ -167,6 +167,8 @@ def restart_backoff() -> Backoff:
 
 @dataclass
 class Receiver:
+    """A process's end of the link. `held` is its number of connections."""
+
     channel: socket.socket
     _unreported: int = 0
 

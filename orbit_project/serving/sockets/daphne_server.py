@@ -130,7 +130,7 @@ class OrbitServer(Server):
             self._port.startListening()
 
     def take_from(self, receiver: Receiver, *, on_gone: Callable[[], None]) -> None:
-        """Serves the connections that a supervisor accepts, and calls `on_gone` when it has ended."""
+        """Serves the connections that a supervisor accepts, and calls `on_gone` when the supervisor exits."""
         factory = OrbitFactory(self)
 
         def take() -> None:
@@ -189,6 +189,7 @@ class OrbitServer(Server):
                     telemetry.role_failed("tick", error)
 
     def has_room(self) -> bool:
+        """At the limit, this closes the longest idle channel to make room."""
         if self.connection_count < self._connections_max:
             return True
         idle = [channel for channel in self.channels if not channel.is_processing]
@@ -197,6 +198,7 @@ class OrbitServer(Server):
         return bool(idle)
 
     def upgrade(self, request: OrbitRequest) -> None:
+        """Hands the connection over to a WebSocket protocol, which parses the handshake again."""
         channel: OrbitChannel = request.channel
         protocol = self._ws_factory.buildProtocol(channel.getPeer())
         protocol.server, protocol.caller = self, request.head.caller

@@ -26,7 +26,7 @@ class FairSelector(selectors.DefaultSelector):
         self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, is its own caller
         self._iteration = 0
         self._served_in: dict[int, int] = {}  # descriptor -> the last contended iteration that selected it
-        self._waiting: list[str | int] = []
+        self._waiting: list[str | int] = []  # callers, in the order of their next turns
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)

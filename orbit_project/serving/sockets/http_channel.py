@@ -117,10 +117,12 @@ class OrbitRequest(http.Request):
         self._body_bytes = 0
 
     def identify(self, owner: TokenOwner | None) -> str:
+        """Returns the caller's key."""
         self._owner = owner
         return self.head.caller.address if owner is None else owner.application_id
 
     def set_caller(self, caller: str) -> None:
+        """Names the socket's caller, so that the event loop can serve callers in turn."""
         if self.channel.transport is not None:
             self.channel.transport.set_caller(caller)
 
@@ -314,10 +316,10 @@ class OrbitChannel(http.HTTPChannel):
         super().requestDone(request)  # continues with pipelined requests
 
     def refuse(self, refusal: Refusal) -> None:
-        """Responds before the request is complete.
+        """Responds before the request is complete, and then *lingers*, discarding the input.
 
-        Only the write side is closed at first. Otherwise the kernel would answer the rest of the body with a reset, and
-        the client could lose the response.
+        If the connection closed at once, the kernel would answer the rest of the body with a reset, and the client
+        could lose the response.
         """
         if self.is_refused or self.transport is None:
             return
@@ -331,6 +333,7 @@ class OrbitChannel(http.HTTPChannel):
         self.transport.loseWriteConnection()
 
     def refuse_or_close(self, refusal: Refusal) -> None:
+        """Refuses a partly received request, or closes an idle connection."""
         if self.is_refused or self.is_processing:
             return
         if self._head_begun:

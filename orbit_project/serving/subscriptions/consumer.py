@@ -81,7 +81,9 @@ class EventConsumer(AsyncWebsocketConsumer):
 
 
 def _next_depths_at(now: float, *, was_first_read: bool) -> float:
-    """The first read can be just before a tick, and later ones are just after one, so their pauses differ."""
+    """Keeps reads about `DEPTH_SECONDS` apart. The first may be just before a tick, so a full interval follows it.
+    Later ones are just after a tick, and a full interval would miss the next.
+    """
     pause = DEPTH_SECONDS if was_first_read else DEPTH_SECONDS / 2
     return _next_tick(now + pause, DEPTH_SECONDS)
 

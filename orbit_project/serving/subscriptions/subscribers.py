@@ -31,7 +31,8 @@ from workers_app.hint_relay import HintRelay
 
 DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
-# Subscribers who want no task events must not be woken by them, so they wait with this kind, which `changed` ignores.
+# A wait's key is (kind, namespace id). `changed` finds new entries only for the kind "events", so subscribers who must
+# not be woken by task events wait with this one.
 _NO_EVENTS: Final = "no events"
 
 Outcomes = dict[Subscription, list[str] | Exception]
@@ -132,10 +133,9 @@ def _has_new_statuses(key: Key, waits: Sequence[Wait]) -> bool:
     kind, namespace_id = key
     position = min(wait.seen for wait in waits)
     since = min(wait.document["since"] for wait in waits)
-    # A new status has no position in the feed until a read gives it one. `changed` does not find such a status.
+    # `changed` misses a new status, which has no position in the feed until a read gives it one.
     if status_feed.has_unnumbered(namespace_id, since):
         return True
-    # `changed` does find a status that has a position, but only for the kind "events".
     return kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, position)
 
 

@@ -1,8 +1,8 @@
 """Parses a subscriber's request, and selects its messages from the pages of the feed.
 
-A subscriber must get every entry from the time `complete_from`. If retention has deleted an unread one, that is a
-*gap*, which ends the subscription. That time only defines gaps. The subscriber's `Place`, which is a position and the
-time `since`, selects the entries.
+If retention deletes an entry that a subscriber has not read, that *gap* ends the subscription. Entries from before the
+time `complete_from` are exempt, although those that remain are sent. A `Start`, which a cursor encodes, is a place with
+that time.
 """
 
 import time
@@ -89,7 +89,7 @@ class Subscription:
         self.place = Place(max(position, page.end), since)
         self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
         if not self.with_events and not self.is_behind:
-            # Deleted events that this subscriber declined must not count as a gap if it passes its cursor to `GET
+            # Exempt the events that this subscriber has declined, in case it later passes its cursor to `GET
             # /v1/events`.
             self._complete_from = max(self._complete_from, event_feed.start_of_day(process_now_us()))
         if self.are_depths_due:

@@ -212,5 +212,4 @@ class Internal(ApiError, code="INTERNAL"):
 
 
 def api_error(*, code: str, status: int, message: str, **more: Any) -> ApiError:
-    """Return the exception for `code`, or a plain `ApiError` if this SDK does not know the code."""
     return ERROR_CLASSES.get(code, ApiError)(code=code, status=status, message=message, **more)

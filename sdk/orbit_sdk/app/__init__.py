@@ -1,8 +1,11 @@
 """Functions as tasks: define with `@app.task`, send with `.delay`, run with `app.run_worker()`.
 
-The terms of `orbit_sdk.tasks` apply. A *flow* is a chain, a group or a chord. Each of its *parts* is a nested flow or a
-*signature*, which is one call of a task. In a Django project with tenants, a *scope* adapts a call's keys and tags to
-its tenant.
+A call is sent as a *submission* (`SubmitTask`): a *template*, which has the options, and a payload, in which Decimals
+are *marked* to keep their type. A task's `Definition` says how a repeated call may differ under one idempotency key.
+
+A *flow* is a chain, a group or a chord. Each of its *parts* is a nested flow or a *signature*, which is one call of a
+task. In a Django project with tenants, a *scope* adapts a call's keys and tags to its tenant. The terms of
+`orbit_sdk.tasks` apply too.
 """
 
 from orbit_sdk.app.app import App

@@ -222,7 +222,7 @@ class App(TaskRegistry):
         source = app_source(self, self._module_name)
         schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
         worker.background.append(schedules.run)
-        if any(names_with(self, option) for option in OPTIONS):
+        if any(names_with(self, option) for option in OPTIONS):  # A task has `on_failure` or `on_settled`.
             follow_ups = AppFollowUps(self, self.client)
             follow_ups.watch()
             worker.background.append(follow_ups.run)

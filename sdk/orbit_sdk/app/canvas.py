@@ -146,11 +146,11 @@ class Flow:
         call = Outgoing(*builder.key((), {}, payload, for_outbox=first.app.config.outbox), template, payload)
 
         def legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-            """Build what earlier releases sent, so that repeating one of their calls under its key is no conflict."""
+            """Build what earlier releases sent, so that repeating their call under its key is no conflict."""
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return [replace(task, payload=shortened({"flow": flow}), priority=priority)]
 
-        # A repeated key tolerates options that a deploy has changed. A flow has no definition, so none may differ.
+        # A flow has no decorator whose options a deploy could change, so a repeat may differ in none.
         definition = Definition(overridden=OPTIONS, other_forms=legacy_forms)
         with masking_errors(flow_json, when=base.sensitive):
             handle = send(first.app, call, definition)
@@ -180,14 +180,14 @@ class Flow:
             check_before_sending(app, submission)
 
     def _look_up_queues(self) -> None:
+        """With the outbox, the flow's worker finds the queues' IDs instead."""
         for app, queue in {(task.app, task.queue) for task in self.tasks if not task.app.config.outbox}:
             look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
 
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
         """Return the priority of the flow's own task, which is the highest of any part.
 
-        It is None if any part has no priority. A child task without a priority inherits its parent's. So if the flow's
-        task had one, that part would get it instead of the server's default.
+        It is None if a part has none, because that part would inherit the flow's instead of the server's default.
         """
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(priority for priority in priorities if priority is not None)

@@ -1,4 +1,7 @@
-"""Submits the `on_failure` and `on_settled` tasks of an App. Every worker of the App does this."""
+"""Submits the `on_failure` and `on_settled` tasks (`OPTIONS`) of an App. Every worker of the App does this.
+
+A follow-up task gets the arguments of its *cause*, the task that has failed or was *settled* after being UNKNOWN.
+"""
 
 import logging
 import threading
@@ -30,7 +33,7 @@ class AppFollowUps:
         }
 
     def watch(self) -> None:
-        """Have failures recorded before the first task runs. Raises ConfigError if the credential cannot do that."""
+        """Have Orbit record failures before the first task runs. Raises ConfigError if the credential may not."""
         try:
             self._watchers[ON_FAILURE].start()
         except OrbitError as error:
@@ -71,7 +74,7 @@ def follow(
     cause: Cause,
     may_pass: tuple[type[Exception], ...] = (),
 ) -> bool:
-    """Submit the follow-up task of `cause`, if any. Return False if the App lacks the ended task.
+    """Submit the follow-up task of `cause`, if any. Return False to leave an unknown task to another worker.
 
     Errors in `may_pass` are temporary, and are raised for a retry.
     """

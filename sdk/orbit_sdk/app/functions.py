@@ -126,6 +126,7 @@ class TaskFunction:
             options=self.options,
             load=load,
             reconcile=self._reconciler(),
+            # This wraps the reconcile functions of steps. The handler enters its own middleware.
             middleware=partial(self._attempt_in_thread, middleware=middleware) if middleware else _with_tenant,
         )
 
@@ -134,7 +135,7 @@ class TaskFunction:
         return self.options.load_reconcile(self.function, takes_context=self._takes_context)
 
     def _reconciler(self) -> execution.HandlerFunction | None:
-        """Wrap the reconcile function, if any, so that it gets the same arguments and middleware as the task."""
+        """Wrap the reconcile function, so that it gets the task's arguments and middleware."""
         if (reconcile := self.load_reconcile()) is None:
             return None
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
@@ -196,6 +197,7 @@ class TaskFunction:
 
     @contextmanager
     def _attempt_in_thread(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
+        """Like `_attempt`, but also activate the tenant in this thread."""
         with _with_tenant(ctx), self._attempt(ctx, payload, middleware) as call:
             yield call
 

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class OutboxWriter(Protocol):
-    """Writes tasks to an outbox and returns their handles. The Django integration's `OutboxHandle` implements it."""
+    """The Django integration's `OutboxHandle` implements this."""
 
     def write(self, app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[Any]: ...
 
@@ -41,7 +41,7 @@ class OutboxWriter(Protocol):
 
 
 def tenants() -> Tenants:
-    """Return the tenants of the Django project, which apply to the tasks of every App."""
+    """Return the Django project's tenants. Outside a project, each `project_part` is None."""
     kind: type[Tenants] = project_part("tenants") or Tenants
     return kind()
 
@@ -105,7 +105,7 @@ def find(app: AppClient, result_id: str) -> Found:
 
 async def in_thread[T](app: AppClient, function: Callable[[], T]) -> T:
     """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
-    with workflow_calls.from_coroutine():
+    with workflow_calls.from_coroutine():  # A workflow derives the call's key from the calling coroutine.
         if app.config.outbox:
             return await _outbox().in_database_thread(function)
         return await asyncio.to_thread(function)

@@ -187,6 +187,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
         return replace(builder.template(args, kwargs), payload=payload)
 
     def _outgoing(self, builder: CallBuilder, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outgoing:
+        """Like `_request`, but with an idempotency key, ready to send."""
         payload = self.payload(args, kwargs)
         template = builder.template(args, kwargs)
         key, is_new = builder.key(args, kwargs, payload, for_outbox=self.app.config.outbox)
@@ -214,6 +215,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
         return CallBuilder(base, options, self._parameters, scope or sending.tenants().current_scope())
 
     def _within_tenant(self, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+        """A workflow calls this to give a child task its parent's tenant."""
         return sending.tenants().scope_of_child(parent_tags).submission(child)
 
     def _default_priority(self, queue: str) -> int | None:
@@ -221,7 +223,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
 
 
 def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    """Build what earlier releases sent, so that repeating one of their calls under its key is no conflict."""
+    """Build what earlier releases sent, so that repeating their call under its key is no conflict."""
     return [replace(task, payload=unmarked(task.payload))]
 
 
@@ -285,7 +287,6 @@ class Signature:
                 f"{self.task.name}: a {name} function needs all arguments when the flow is submitted, "
                 f"but this task receives the previous result. Use si(), or {advice}"
             )
-        # None is a dummy value for the previous result, which is not known yet.
         previous_result = [None] if gets_previous_result else []
         try:
             self.task.payload([*previous_result, *self.args], self.kwargs)

@@ -100,7 +100,7 @@ class Attempt:
 
 
 class StepReport:
-    """The report of one step. `committed` is resolved once Orbit has committed it.
+    """`committed` is resolved once Orbit has committed the report.
 
     `event` is one of these:
 

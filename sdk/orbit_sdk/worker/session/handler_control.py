@@ -12,7 +12,7 @@ from orbit_sdk.worker.session.slots import Slots
 
 
 class Host(Protocol):
-    """The methods of the runtime that the protocol calls. They must not call back into the protocol."""
+    """The runtime's methods, which must not call back into the protocol."""
 
     def execute(self, attempt: Attempt) -> None: ...
     def cancel(self, attempt: Attempt, reason: str) -> None: ...
@@ -76,7 +76,6 @@ class HandlerControl:
 
 
 def result_event(attempt: Attempt, task_state: str, now: float) -> tuple[str, dict[str, Any]]:
-    """Return the name and the fields of the event for a committed result."""
     report = attempt.report
     fields = {
         "handler": attempt.task["handler"],

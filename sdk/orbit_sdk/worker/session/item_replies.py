@@ -84,7 +84,7 @@ class ItemReplies:
         elif isinstance(item, frames.InvalidItem):
             attempt.step_reports.remove(report)
             report.committed.set_exception(Fail(item.code, item.message))
-        else:  # The lease is lost.
+        else:
             if attempt.attempt_id in self._slots:
                 self._control.lose_lease(attempt)
             attempt.fail_pending_steps()

@@ -21,8 +21,6 @@ else:
 
 
 class LeaseClock:
-    """Times each lease from when it was requested, not from when the reply arrived."""
-
     def __init__(self) -> None:
         self.lease_seconds = 30.0
         self._server_offset = math.inf  # An upper bound on the server's clock minus the worker's.

@@ -41,6 +41,8 @@ class ProtocolViolation(Exception):
 
 @dataclass(frozen=True)
 class Profile:
+    """What the worker announces. `reconcilers` are the reconcile functions, by handler and version."""
+
     worker_name: str
     concurrency: int
     capacity: int  # The most attempts that it takes at once, running or waiting for a slot.
@@ -48,7 +50,7 @@ class Profile:
     handlers: Sequence[tuple[str, str]]
     resource_keys: bool = True
     normal_reserved_slots: int = 0  # The part of `capacity` that tasks with a priority above 0 may not use.
-    max_starts: int | None = None
+    max_starts: int | None = None  # The limit of `--max-tasks`.
     replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
     keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None
@@ -83,7 +85,7 @@ class Profile:
 
     def _declared_handlers(self) -> tuple[worker_frames.DeclaredHandler, ...]:
         handlers = list(self.handlers)
-        flow_handler = (FLOW_HANDLER, FLOW_VERSION)
+        flow_handler = (FLOW_HANDLER, FLOW_VERSION)  # It is built in, and runs chains, groups and chords.
         if len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
         declared: dict[tuple[str, str], Mapping[str, Any]] = {

@@ -95,7 +95,7 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Release all offers of a held queue. Offers do not name their fairness key, so a key's hold does this too."""
+        """Offers do not name their fairness key, so even a key's hold releases all offers of the queue."""
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
 
@@ -121,7 +121,7 @@ class Offers:
 class Reserve:
     def __init__(self, concurrency: int) -> None:
         self.size = 0
-        self.review_at = math.inf  # An empty reserve needs no timer.
+        self.review_at = math.inf
         self._size_max = min(TASKS_PER_SLOT_MAX * concurrency, CAPACITY_MAX - concurrency)
         self._finished_at: deque[float] = deque()
         self._refill_seconds = 0.0

@@ -97,7 +97,7 @@ class Outgoing:
         return [self._requests.frame(Drain)]
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
-        """Return `log` messages. A running attempt's lines are sent once a round, and a finished attempt's at once."""
+        """A running attempt's lines are sent once a round, and a finished attempt's at once."""
         self._begin_log_round_if_due(now)
         frames = []
         due_attempts = self._take_attempts_with_due_logs()

@@ -93,6 +93,7 @@ class WorkerProtocol:
     def connected(self, now: float) -> str:
         capacity = max(1, self._capacity())  # `hello` needs at least 1. A `resize` to 0 follows if necessary.
         self.connection = Connection.opened(now, capacity)
+        # A drained worker reconnects only for its late work.
         self.connection.follows_drain = self.state is State.DRAINED
         return self.profile.hello(capacity, self.session_id, may_start=not self.draining)
 
@@ -333,6 +334,7 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
+        """Queue a handler's outcome. None lets its lease expire, unless the server waits for the handler's end."""
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
         if attempt.reports_its_end and has_given_up_lease:

@@ -15,10 +15,9 @@ class _QueuedOffer(NamedTuple):
 
 
 class Slots:
-    """The worker's attempts, and how many of its `concurrency` slots they occupy.
+    """An attempt occupies a slot from when its `start` is sent until its handler returns.
 
-    An attempt occupies a slot from when its `start` is sent until its handler returns. It stays in the table until the
-    server acknowledges its result or its lease is lost.
+    It stays in the table until the server acknowledges its result or its lease is lost.
 
     A separate `start` needs a settled slot. If it were committed before the `finish` and the worker then crashed, two
     tasks could become UNKNOWN for one slot.

@@ -1,4 +1,8 @@
-"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process."""
+"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
+
+`Stopping` decides, and `Shutdown` acts. `Recycling` has a supervised process's limits, and `Link` is the connection to
+the server.
+"""
 
 import asyncio
 import enum
@@ -171,15 +175,13 @@ _WITH_DEADLINE = frozenset({StopReason.DRAIN_REQUESTED, StopReason.STOP_REQUESTE
 
 
 class Stopping:
-    """Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock.
-
-    `stop`, `drain` and `restart` return whether the drain timeout begins.
-    """
+    """`stop`, `drain` and `restart` return whether the drain timeout begins."""
 
     def __init__(self, *, resource_key_seconds: float) -> None:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
         self.error: BaseException | None = None
-        self._resource_key_seconds = resource_key_seconds  # How long into a drain a task with a resource key runs on.
+        # A hand-back frees a resource key while its task is half done, so such a task first gets this long to finish.
+        self._resource_key_seconds = resource_key_seconds
         self._keeps_resource_keys_until = math.inf
         self._handover_at = math.inf
 
@@ -216,7 +218,6 @@ class Stopping:
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
-        """Return whether to ask the supervisor for a replacement now."""
         # While every slot is busy, a replacement would only exceed the concurrency.
         is_handover_due = now >= self._handover_at and has_free_slots
         is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons

@@ -43,7 +43,7 @@ class Burst:
     # Relays the outbox, given whether Orbit has work left. It returns whether it sent or expects to send anything.
     send: Callable[[bool], bool] = lambda has_tasks: False
     chores: Sequence[Callable[[], object]] = ()
-    finish: Callable[[], None] = lambda: None
+    finish: Callable[[], None] = lambda: None  # It runs last, before the drain.
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
     is_done: bool = field(default=False, init=False)
     _update_at: float = field(default=0.0, init=False)

@@ -49,6 +49,7 @@ class Health:
             self._connected_at = self._beat_at
 
     def record_round(self, outcome: object, *, interval: float = 0.0) -> None:
+        """A *round* is one pass of the relay. The next is due `interval` seconds after a successful one."""
         if not isinstance(outcome, Exception):
             self._round_due_at = time.monotonic() + interval
 
@@ -88,7 +89,7 @@ def serving_health(address: str | None) -> Iterator[Health]:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Return the host and port. An empty host means every IPv4 interface. Raises ConfigError."""
+    """An empty host means every IPv4 interface. Raises ConfigError."""
     host, _, port = address.rpartition(":")
     is_short_number = address.isascii() and port.isdigit() and len(port) <= len(str(PORT_MAX))
     if not is_short_number or not 1 <= int(port) <= PORT_MAX:

@@ -21,7 +21,7 @@ _RECORDS_PER_HANDLER = 4
 
 
 def catch_up(are_behind: Callable[[], bool], pause: Callable[[float], object]) -> Work:
-    """Wait for the other branches, and return whether they caught up in time."""
+    """Return whether the other branches caught up in time."""
     give_up_at = time.monotonic() + CATCH_UP_SECONDS
     while are_behind():
         if time.monotonic() >= give_up_at:

@@ -29,7 +29,7 @@ class Cancellation:
     def __init__(self) -> None:
         self.is_requested = False
         self.has_lost_lease = False
-        self.has_refused = False
+        self.has_refused = False  # An operation has raised Cancelled.
         self.has_undone = False
 
     def check_for_caller(self) -> CancelCheck:

@@ -107,6 +107,7 @@ def submission_of_child(
 
 @singledispatch
 def within_tenant(task: Any, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+    """Put the child in its parent's tenant, or else in the active one."""
     return task._within_tenant(child, parent_tags) if hasattr(task, "_within_tenant") else child
 
 

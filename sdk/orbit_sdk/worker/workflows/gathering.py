@@ -186,6 +186,8 @@ def children_changed(name: str) -> Fail:
 
 
 class GatherNames:
+    """Gives a gather the same name in every attempt: the caller's, a number, or in a branch its fingerprint."""
+
     def __init__(self, done: Mapping[str, Any]) -> None:
         self._done = done
         self._taken: set[str] = set()
@@ -285,7 +287,6 @@ class GatherParts:
         return self._parts[0].parent_id if self._parts else None
 
     def has_part_of(self, parent_id: str) -> bool:
-        # A replay also inherits the parts of its original.
         return any(part.parent_id == parent_id for part in self._parts)
 
     def have_order(self, order: str) -> bool:

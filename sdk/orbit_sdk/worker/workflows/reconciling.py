@@ -55,7 +55,7 @@ class Finding(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a reconcile function found. `result` is JSON text."""
+    """`result` is JSON text."""
 
     finding: Finding
     result: str | None = None

@@ -46,7 +46,7 @@ class StepValues:
 
 
 def recorded_form(value: object) -> Any:
-    """Return the value as it is recorded, without checking that an annotation restores it."""
+    """Does not check that an annotation restores the value."""
     form = stored(value, "result")
     if form is not value and is_wrapped(form):
         return {_MARK: unwrapped(form)}

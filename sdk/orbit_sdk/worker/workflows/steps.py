@@ -48,7 +48,7 @@ from orbit_sdk.worker.workflows.step_values import invalid_result
 from orbit_sdk.worker.workflows.waits import SignalWaits, Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
-Store = Callable[[object], object]
+Store = Callable[[object], object]  # converts a step's result to its recorded form
 _REFUSALS_MAX = 10  # how often a step may be refused after a cancel
 
 
@@ -93,7 +93,7 @@ class Steps:
         # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
         self.has_outer_transaction = False
         self._numbers = numbers
-        self.wait = self._waits.pending
+        self.wait = self._waits.pending  # empty until the task is suspended
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
@@ -229,7 +229,10 @@ class Steps:
         retry: StepRetry | None = None,
         check: CancelCheck = NO_CANCEL,
     ) -> Work:
-        """Return the step's recorded result, raise its recorded exception, or run its function."""
+        """Return the step's recorded result, raise its recorded exception, or run its function.
+
+        The exceptions in `refused` show that a once step has had no effect.
+        """
         call = _StepCall(Call(function, args, kwargs), check)
         if retry is not None and retry.is_default and self._is_inside_once_step():
             retry = None  # The task's `step_retry` is ignored here, because a task cannot wait while a step is open.
@@ -450,6 +453,8 @@ class Steps:
     def wait_for_branches(
         self, are_behind: Callable[[], bool], error: Fail, check: CancelCheck, pause: Callable[[float], object]
     ) -> Work:
+        """Raise `error` unless the other branches reach the recorded children. A changed child would run twice."""
+
         def must_wait() -> bool:
             self.raise_if_handed_back()
             self.admit(check)

@@ -104,6 +104,7 @@ class SignalWaits:
         return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
 
     def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None, admit: Admit) -> Work:
+        """Return the signal and its payload, or None after a timeout."""
         done = self._journal.done
         timeout_name = step_codec.timeout_name(name)
         if timeout_name in done:  # It timed out in an earlier attempt, so a signal that has arrived since is ignored.

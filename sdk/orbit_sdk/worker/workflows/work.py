@@ -1,4 +1,4 @@
-"""Defines `Work`, a type of generator that lets blocking and async tasks share the code for workflows.
+"""Defines `Work`, a generator that lets blocking and async tasks share the code for workflows.
 
 It does no I/O itself, but yields a `Call` or a future, which its driver passes to `perform` or `aperform`.
 """

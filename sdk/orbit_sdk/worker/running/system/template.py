@@ -106,7 +106,7 @@ def prepare_to_fork() -> None:
 
 
 class ForkedProcess:
-    """A child of the template, which reports its exit code. That stays unknown if the template has died."""
+    """Its exit code stays unknown if the template has died."""
 
     def __init__(self, pid: int, channel: Connection) -> None:
         self.pid = pid

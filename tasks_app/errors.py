@@ -11,7 +11,7 @@ Detail = dict[str, Any]  # {"field": "items[3].task.priority", "reason": "…", 
 
 
 class OrbitError(Exception):
-    """An error that is reported to the caller. `parts` are the errors that `combined` has joined into this one."""
+    """`parts` are the errors that `combined` has joined into this one."""
 
     code: ClassVar[str] = "INTERNAL"
     default_message: ClassVar[str] = "an internal error occurred in Orbit"

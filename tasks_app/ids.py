@@ -17,10 +17,7 @@ def is_id(text: object) -> bool:
 
 
 def new_id(at_us: int) -> str:
-    """Returns a new id with the time `at_us`, in microseconds since the epoch.
-
-    Callers pass the database's time, so that the ids of all servers sort by one clock.
-    """
+    """Callers pass the database's time, so that the ids of all servers sort by one clock."""
     global _last
     stamp = at_us * 4096 // 1000  # in 4096ths of a millisecond
     with _lock:

@@ -20,7 +20,7 @@ _RFC3339 = re.compile(
 
 
 def process_now_us() -> int:
-    """Returns the process's clock. Inside a transaction use `tx.now_us`, because the clocks of nodes may differ."""
+    """Inside a transaction use `tx.now_us`, because the clocks of nodes may differ."""
     return time.time_ns() // 1_000
 
 
@@ -38,7 +38,7 @@ def duration_text(us: int) -> str:
 
 
 def parse_rfc3339(text: str) -> int:
-    """Parses a timestamp in the API's format. Raises ValueError with a message for the user."""
+    """Raises ValueError with a message for the user."""
     match = _RFC3339.fullmatch(text)
     if match is None:
         raise ValueError(_format_fault(text))

@@ -40,7 +40,7 @@ LIST_SCAN_ROWS = 5_000  # rows scanned by one statement of a task list
 CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the last child may exceed it
 REASON_LENGTH_MAX = 1000
 CREDENTIAL_NAME_LENGTH_MAX = 64
-RETRY_AFTER_MS = 1_000  # the default `retry_after_ms` of an error that a caller may retry
+RETRY_AFTER_MS = 1_000
 
 # -- Queues
 NAMESPACE_QUEUES_MAX = 10_000

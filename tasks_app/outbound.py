@@ -125,7 +125,7 @@ def _request_headers(
 
 
 def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
-    """The delay that `Retry-After` asks for, up to `RETRY_AFTER_SECONDS_MAX`. 0 if it is missing, invalid or past."""
+    """Returns 0 if the header is missing, invalid or past."""
     values = {name.lower(): value.decode("latin-1").strip() for name, value in headers}
     retry_after = values.get(b"retry-after", "")
     if retry_after.isdecimal():

@@ -131,7 +131,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return change_list
 
     def _drop_blank_filters(self, request: HttpRequest) -> None:
-        """Removes empty filters from the query string. Without JavaScript, the filter form also sends those."""
+        """Without JavaScript, the filter form also sends its empty fields."""
         names = {getattr(spec, "parameter_name", None) for spec in self.list_filter}
         # A `(field, filter class)` entry has a parameter such as `queue__queue_id__exact`.
         relations = tuple(f"{spec[0]}__" for spec in self.list_filter if isinstance(spec, tuple))
@@ -150,7 +150,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
-        """Allows no sorting, because lists are paged in the order of `keyset`."""
+        """Lists are paged in the order of `keyset`."""
         return ()
 
     def get_list_select_related(self, request: HttpRequest) -> Any:

@@ -75,7 +75,7 @@ def cells(figures: Figures) -> list[str]:
 
 
 def wait_text(waited_ms: int | None) -> str:
-    """Formats a percentile. The histogram's last bucket has no upper bound, so its value is only a minimum."""
+    """The histogram's last bucket has no upper bound, so its value is only a minimum."""
     if waited_ms is None:
         return NO_VALUE
     return "> 2.7 h" if waited_ms >= WAIT_BUCKETS_MS[-1] else short_duration(waited_ms)

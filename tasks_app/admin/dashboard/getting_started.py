@@ -138,7 +138,7 @@ def _steps_of(operator: Operator) -> list[ChecklistItem]:
 
 
 def _belongs_to_project(namespace: Namespace) -> bool:
-    """Returns whether a Django or Celery project uses the namespace, and so needs other instructions.
+    """A Django or Celery project needs other instructions.
 
     Its workers lack the example's handler, and the form cannot submit its Celery tasks.
     """

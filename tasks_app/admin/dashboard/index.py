@@ -199,7 +199,7 @@ def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
 
 
 def cached_for_tenants[T](name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
-    """Caches `find(tenants)`. All results share one key, so that they can be cleared together."""
+    """All results share one key, so that they can be cleared together."""
     tenants = application_ids(request)
     # Each write restarts the expiry of the whole dictionary, so every result is stored with its own time.
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}

@@ -210,7 +210,7 @@ class Count:
 def current_trend(tenants: Tenants, unknown_times: Sequence[int], now_us: int) -> dict[str, Any]:
     """Compares the last 30 minutes with the 30 before, whichever period the charts show.
 
-    `unknown_times` are the times, in microseconds, at which the most recent unknown outcomes arose.
+    `unknown_times` are when the most recent unknown outcomes arose.
     """
     # The first period is the last hour, and `latest` returns its two halves.
     now, before = throughput.overview(throughput.PERIODS[0], by="application", tenants=tenants).latest

@@ -30,7 +30,7 @@ def escape_page(html: str) -> str:
 
 
 class EscapeControlsMiddleware:
-    """Escapes every admin page. It must be listed after `CommonMiddleware`, which sets `Content-Length`."""
+    """It must be listed after `CommonMiddleware`, which sets `Content-Length`."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response

@@ -14,7 +14,7 @@ from django.utils.safestring import SafeString, mark_safe
 
 SHOWN_CHARACTERS_MAX: Final = 20_000
 HIDDEN: Final = "***"
-# Matches one JSON token. The last string of a cut document has no closing quote.
+# The last string of a cut document has no closing quote.
 TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?\Z)|[{}\[\],:]|[^\s{}\[\],:"]+')
 _INDENT: Final = "  "
 

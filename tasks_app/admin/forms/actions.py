@@ -49,7 +49,7 @@ def operator_of_request(request: HttpRequest) -> Operator:
 
 
 class ActionForm(forms.Form):
-    """The base class of an action's form. `target` is the object to act on, or None if the action creates one.
+    """`target` is the object to act on, or None if the action creates one.
 
     `domain_fields` maps the fields of domain errors to those of the form. Each group in `side_by_side` shares a row,
     and the `advanced` fields start collapsed. If `prepare` sets `self.caution`, the page shows that text as a warning.

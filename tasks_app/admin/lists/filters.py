@@ -107,7 +107,7 @@ def _created_within(period: str) -> Callable[[HttpRequest], Q]:
 
 
 class CreatedFilter(ConditionFilter):
-    """Filters by creation time. The model's primary key must be time-ordered."""
+    """The model's primary key must be time-ordered."""
 
     title = _("Created")
     parameter_name = "made"
@@ -178,7 +178,7 @@ class DeletedFilter(OnlyFilter):
         yield from others
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        if self.value() != "1" and request.GET.get("q", "").strip():
+        if self.value() != "1" and request.GET.get("q", "").strip():  # A search finds deleted rows too.
             return queryset
         return queryset.filter(deleted_at__isnull=self.value() != "1")
 

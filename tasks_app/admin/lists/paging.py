@@ -104,7 +104,7 @@ class KeysetPaginator(InfinitePaginator):
 
 
 class KeysetChangeList(ChangeList):
-    """A change list that pages by key. Each `…_address` is the query string of a link, or None."""
+    """Each `…_address` is the query string of a link, or None."""
 
     first_address: str | None = None
     next_address: str | None = None

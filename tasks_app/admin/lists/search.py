@@ -25,7 +25,7 @@ SPAN_ROWS_MAX: Final = 50_000
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """The rows that a search finds. `in_range` is a cheaper form of `condition` for one range of primary keys."""
+    """`in_range` is a cheaper form of `condition` for one range of primary keys."""
 
     condition: Q
     is_indexed: bool = False
@@ -138,7 +138,6 @@ def _any_of(matches: Sequence[Match]) -> Match:
 
 
 def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Tells `scan` how to find the matches cheaply, and returns the matching rows."""
     if match.is_indexed:
         # The match lists its primary keys. That beats the index range or candidates that a filter has set.
         scan.is_indexed, scan.narrowed, scan.candidates = True, None, None

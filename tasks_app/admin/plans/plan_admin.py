@@ -81,7 +81,7 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     edited = editing.edit(principal, plan.plan_id, definition, revision=plan.revision, actor=operator.actor)
     if edited.revision == plan.revision:
         return Outcome(_("The plan was not changed."))
-    # `definition_of` drops the unique key if the payload was changed, because the key may be derived from it.
+    # `definition_of` drops the unique key if the payload was changed.
     if data["unique_key"] != definition.task.unique_key:
         warning = sentences(warning, UniqueKey.removal_notice)
     saved = _("The plan was saved. Version %(version)s is active.") % {"version": edited.active_version}

@@ -2,7 +2,6 @@
 
 An action on one task calls the domain with the principal that `allowed` returns after checking the operator's right and
 tenant. `guarded` adds the revision that the form showed, so that the domain refuses a task that has changed.
-`AdminAction` and the package `forms` explain the declarations.
 
 An action on many must affect only the tasks that the operator has reviewed. So its confirmation page signs a
 *selection* into the form, and the POST stores a *bulk operation*, which the servers then run.

@@ -398,6 +398,7 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
+    """Leaves out the children of flows, which are always canceled."""
     flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
     children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)
@@ -413,6 +414,7 @@ def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -
 
 
 def selected_list(model_admin: OrbitModelAdmin, request: HttpRequest) -> KeysetChangeList:
+    """Returns the task list with this page's filters and search."""
     filters = request.GET.copy()
     filters.pop(LIST_FILTERS, None)
     request.GET = filters  # type: ignore[assignment]
@@ -420,6 +422,7 @@ def selected_list(model_admin: OrbitModelAdmin, request: HttpRequest) -> KeysetC
 
 
 def list_query(request: HttpRequest) -> str:
+    """Returns the query string of the list that led here."""
     query = QueryDict(request.META.get("QUERY_STRING"))
     return query.get(LIST_FILTERS, "") if "task_id__in" in query else query.urlencode()
 

@@ -409,6 +409,7 @@ def _repeated_by_starting_over(records: Records, *, has_children: bool) -> str:
 
 
 def _call_format(payload: str) -> dict[str, str] | None:
+    """Returns each member's JSON type, if the payload has `args` and `kwargs`."""
     document = parse_document(payload)
     members = document.members() if document.kind == "object" else {}
     kinds = {name: member.kind for name, member in members.items()}

@@ -107,7 +107,7 @@ def sentences(*parts: StrOrPromise | None) -> str:
 
 
 def seen_state(task: Task) -> str:
-    """Returns the text of `seen`, such as "FAILED · corrected 1 · 7". The last number is the revision."""
+    """Returns text such as "FAILED · corrected 1 · 7". The last number is the revision."""
     # Correcting a step's result does not change the revision, so the text also counts the corrections.
     is_correctable = task.state == TaskState.FAILED and task.steps >= Steps.RECORDED
     corrections = count_corrections(task.task_id) if is_correctable else 0

@@ -4,7 +4,7 @@
 - A *document* is a stored JSON text, such as a payload. Pages shorten long ones, and link to the whole text.
 - A SCHEDULED task is delayed, waits for a retry or the end of a snooze (both in the lane BACK_OFF), is *behind* an
   earlier task of its sequence, or is *suspended*: its own code waits for a signal, child tasks or the end of a sleep.
-- An *entry* here is one thing that a handler did: a step, a sleep, a signal wait, a caught exception, or a *gather*,
+- An *activity* is one thing that a handler did: a step, a sleep, a signal wait, a caught exception, or a *gather*,
   which submits child tasks and waits for them. Its `first` and `last` are the *records* (`Step` rows) that began and
   ended it.
 - An *incident* is a group of UNKNOWN tasks with one cause, such as a lost worker.

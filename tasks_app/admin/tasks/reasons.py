@@ -20,11 +20,12 @@ from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Attempt, Task, Wait
 from tasks_app.states import Lane, TaskState
 
+# For these, the page links to the key.
 FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_HELD, Reason.KEY_LIMIT, Reason.KEY_START_RATE})
 
 
 def sentence(waiting: Waiting) -> str:
-    if waiting.reason is Reason.WAITS:
+    if waiting.reason is Reason.WAITS:  # The task is suspended.
         return _suspension(waiting.detail)
     detail = _with_exact_times(waiting.detail)
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
@@ -60,6 +61,7 @@ def phrases(tasks: Sequence[Task]) -> dict[str, str]:
 
 
 def held_back_by(tasks: Sequence[Task]) -> dict[str, str]:
+    """Leaves out the tasks that only await their turn."""
     return {task_id: _ready_phrase(waiting) for task_id, waiting in explain_ready(tasks).items()}
 
 

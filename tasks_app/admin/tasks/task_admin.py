@@ -62,7 +62,7 @@ class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages,
     """`UnknownOutcomePages` must come before `DeadLetterPages`, whose `bulk/<action>/` also matches `bulk/resolve/`."""
 
     actions = ("resolve_selected", "replay_selected", "dismiss_selected", "run_now_selected", "cancel_selected")
-    object_actions = (  # in the order of their buttons
+    object_actions = (
         *resolve_actions.ACTIONS,
         *resolve_actions.CORRECTION_ACTIONS,
         *wake_actions.SIGNAL_ACTIONS,

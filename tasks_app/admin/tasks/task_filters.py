@@ -162,6 +162,7 @@ _IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
 
 
 def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
+    """Returns the namespaces that the filters and the operator's tenants leave, or None for all."""
     filtered_ids = request.GET.getlist("namespace__namespace_id__exact")
     if not any(filtered_ids):
         queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))

@@ -178,10 +178,10 @@ def _by_short_id(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
 
 
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches the tasks whose idempotency key starts with the term.
+    """Matches the start of the key in each task's idempotency record.
 
-    The key is in the task's idempotency record. If neither the records nor the filtered tasks are few, the list scans,
-    and `in_range` reads only the records that were created at about the same time as each window's tasks.
+    If neither the records nor the filtered tasks are few, the list scans, and `in_range` reads only the records that
+    were created at about the same time as each window's tasks.
     """
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")
@@ -234,6 +234,7 @@ def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
 
 
 def _error_says(text: str) -> Q:
+    """Also matches the errors whose translation contains the text."""
     originals = [message for message in OWN_ERRORS if text in gettext(message) and gettext(message) != message]
     return Q(*(value_contains("error", stored) for stored in (text, *originals)), _connector=Q.OR)
 

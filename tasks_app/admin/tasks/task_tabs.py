@@ -201,7 +201,7 @@ class Children:
 
     @cached_property
     def _groups(self) -> list[tuple[str, bool, int]]:
-        """The children as (state, is handled, count). A child is handled if it needs no operator's attention."""
+        """A child is *handled* if it needs no operator's attention."""
         columns = "t.state, t.attention IS NULL, COUNT(*)"
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 

@@ -111,7 +111,7 @@ class Invocation:
         with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
             try:
                 return {queue.queue_id: queue.name for queue in client.list_queues(page_size=200)}
-            except OrbitError:  # The ids identify the queues just as well.
+            except OrbitError:
                 return None
 
     @cached_property
@@ -190,7 +190,7 @@ def cell_text(value: object) -> str:
 
 
 def render_table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
-    """A Chinese character takes two of the `width` columns."""
+    """`width` is in terminal columns."""
     texts = [[cell_text(cell) for cell in row] for row in rows]
     if not texts:
         return Text("nothing", style="dim")

@@ -64,7 +64,7 @@ NewPriority = Annotated[int | None, Option(help="New priority (default: unchange
 
 
 def parse_count(text: str | None, option: str) -> int | None | Unset:
-    """Parse an option's number. Return UNSET (keep the limit) if it was omitted, and None (no limit) for `none`."""
+    """UNSET keeps the limit, and None removes it."""
     if text is None:
         return UNSET
     text = text.strip().lower()

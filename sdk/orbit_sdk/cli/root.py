@@ -105,7 +105,7 @@ def run(arguments: Sequence[str], project: Project | None = None) -> int:
         return ExitCode.UNKNOWN if error.outcome_unknown or isinstance(error, WaitTimeout) else ExitCode.REFUSED
     except KeyboardInterrupt:
         print(file=sys.stderr)
-        return 128 + 2  # A shell reports a signal as 128 plus its number, and SIGINT is 2.
+        return 128 + 2  # as a shell reports SIGINT
     return ExitCode.OK
 
 

@@ -44,7 +44,7 @@ def lost_worker(task: Task) -> str | None:
 
 
 def _may_have_lost_attempt(task: Task) -> bool:
-    """Whether the task shows a sign of a lost attempt. In two cases, `task.losses` does not count the attempt."""
+    """Whether it is worth reading the attempts. In two cases, `task.losses` does not count a lost one."""
     # After its lease has expired, a task with a sequence key or a time limit stays RUNNING while its worker reports it.
     has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
     keeps_place = task.state == "RUNNING" and (has_time_limit or task.sequence_key is not None)

@@ -148,7 +148,7 @@ def _workers(credentials: Credentials) -> Iterator[Finding]:
         # An address that accepts workers knows this path, so it answers a plain GET with something other than 404.
         if _get(credentials, "/v1/workers/connect").status_code != httpx2.codes.NOT_FOUND:
             return
-        # These are the roles of all running servers together. A server that is not ready does not list them.
+        # These are the roles of all running servers. One that is not ready omits them.
         roles = _get(credentials, "/readyz?roles").json().get("roles")
     # A proxy may drop the request for the workers' path, or answer /readyz itself with something that is not JSON.
     except (httpx2.HTTPError, ValueError) as error:

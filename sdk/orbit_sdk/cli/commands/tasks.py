@@ -243,7 +243,7 @@ def events(task_id: TaskId) -> None:
 def attempts(task_id: TaskId) -> None:
     """List the attempts of a task, with the error that each one reported."""
     task_attempts = list(invocation.client.task_attempts(task_id, page_size=PAGE_LIMIT_MAX))
-    # By default --json prints the last response, which is incomplete if there were several pages.
+    # As in `events`, the last response may be only one of several pages.
     all_pages = {"items": [attempt.raw for attempt in task_attempts]} if len(task_attempts) > PAGE_LIMIT_MAX else None
     timeouts = {} if invocation.json else task_history.timed_out(task_id, task_attempts)
     rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in task_attempts]

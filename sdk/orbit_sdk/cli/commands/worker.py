@@ -1,7 +1,8 @@
 """`orbit worker`: run a worker from the command line.
 
 With `--reload` or an option such as `--processes`, the command starts copies of itself with the same arguments. So
-`worker` first finds out which role its process has. A *burst* is a run with `--burst`, which ends once nothing is due.
+`worker` first finds out whether its process is the reloader, a supervisor, a supervisor's child or a lone worker. A
+*burst* is a run with `--burst`, which ends once nothing is due.
 """
 
 import logging

@@ -98,7 +98,7 @@ def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[Ev
 
 
 def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
-    """Return the first call of the event feed, as a list in which every page has a next one."""
+    """Return the first call of the event feed, in which every page has a next one."""
     call = events(after, limit=None, wait_ms=wait_ms)
 
     def verify(answer: Answer) -> Page[Event]:

@@ -12,7 +12,6 @@ from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait
 
 
 async def poll_task[T](task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
-    """Repeat `check` while it raises WaitTimeout, for up to `seconds`."""
     deadline = math.inf if seconds is None else time.monotonic() + seconds
     outage: RetryBackoff | None = None
     pauses = poll_pauses(longest=1.0)

@@ -1,6 +1,7 @@
 """The async client, which runs the methods of the blocking one on an async transport (see `resources`).
 
-Its private methods are the twins of those that `blocking_base.py` describes.
+`_drive` runs a script, and `_items` follows the pages of a list. For the endless feed of events,
+`_items_through_outages` polls, `_pushed_items` reads a WebSocket, and `_from_now` starts at the time of the call.
 """
 
 import asyncio
@@ -79,7 +80,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             try:
                 value = await self._send_with_current_token(call)
             except OrbitError as error:
-                # `delay_after` raises `error` unless the call is to be retried.
+                # `delay_after` raises `error` if it is final.
                 await asyncio.sleep(retries.delay_after(error))
                 if retries.was_closed():
                     raise
@@ -145,7 +146,6 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
                     if item := subscription.take(frame):
                         yield item
             except OrbitError as error:
-                # `delay_after` raises `error` if it is final, or the outage has lasted too long.
                 await asyncio.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> AsyncIterator[str | bytes]:

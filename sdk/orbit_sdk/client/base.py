@@ -155,10 +155,7 @@ class TokenRotation:
         self._first = self._current = token
 
     def begin(self, request: Request) -> OutgoingRequest:
-        """Return the request with the current token, and note when it is sent.
-
-        Until a rotation the request carries no token, so that a custom transport can choose its own.
-        """
+        """Until a rotation the request carries no token, so that a custom transport can choose its own."""
         token = self._current
         if token != self._first:
             request = replace(request, token=token)

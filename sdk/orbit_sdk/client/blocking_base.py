@@ -51,7 +51,7 @@ class BlockingBase(BaseClient[Transport]):
             try:
                 value = self._send_with_current_token(call)
             except OrbitError as error:
-                # `delay_after` raises `error` unless the call is to be retried.
+                # `delay_after` raises `error` if it is final.
                 time.sleep(retries.delay_after(error))
                 if retries.was_closed():
                     raise
@@ -109,7 +109,6 @@ class BlockingBase(BaseClient[Transport]):
                         if item:
                             yield item
             except OrbitError as error:
-                # `delay_after` raises `error` if it is final, or the outage has lasted too long.
                 time.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes]:

@@ -56,10 +56,7 @@ def _read_page[T](kind: type[T], answer: Answer) -> tuple[T, str | None]:
 
 
 def reconcile_in_batches(revisions: Mapping[str, str], decision: str, reason: str) -> Script[ReconcileResult]:
-    """Send the decision for all tasks, in batches, and combine the results.
-
-    The server may handle only the first tasks of a batch, so each batch begins with the first task that has no result.
-    """
+    """The server may handle only the first tasks of a batch, so the next begins with the first that has no result."""
     _check(revisions, decision)
     resolved: list[str] = []
     skipped: list[SkippedTask] = []

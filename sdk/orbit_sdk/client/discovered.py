@@ -35,6 +35,6 @@ class DiscoveredCredentials(Credentials):
     nodes: Nodes = field(kw_only=True, repr=False, compare=False)
 
     def for_running_node(self) -> Credentials:
-        """Return plain credentials for a server that is running now. Raises ConnectionLost."""
+        """Raises ConnectionLost."""
         values = {member.name: getattr(self, member.name) for member in fields(Credentials)}
         return Credentials(**{**values, "url": self.nodes.urls()[0]})

@@ -35,10 +35,7 @@ def looks_up_queues[F: Callable[..., Any]](method: F) -> F:
 def fetch_queue_names(
     client: BaseClient[Any], unknown: UnknownQueue, retries: RetryBackoff | None = None
 ) -> Script[None]:
-    """Add the names of all visible queues to the client's credentials. Raises InvalidRequest without `queues:read`.
-
-    With `retries`, each request is repeated while its outcome is unknown, for the time that `retries` has left.
-    """
+    """Add the names of all visible queues to the client's credentials. Raises InvalidRequest without `queues:read`."""
     call: Call[Page[Queue]] | None = page("/v1/queues", Queue, PAGE_LIMIT_MAX)
     while call is not None:
         try:

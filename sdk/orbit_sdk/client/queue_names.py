@@ -17,11 +17,7 @@ lazy from orbit_sdk.client.blocking import OrbitClient
 
 
 def with_queue_lookup(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
-    """A copy of `credentials` that looks up unknown queue names in Orbit.
-
-    The lookup needs `queues:read`, and uses the token that the credentials file has at that time.
-    `timeout` is in seconds, for one request.
-    """
+    """The lookup needs `queues:read`, and uses the token that the credentials file has at that time."""
 
     def lookup(name: str) -> dict[str, str]:
         with OrbitClient.from_credentials(credentials.read_again(), timeout=timeout) as client:
@@ -34,10 +30,7 @@ def with_queue_lookup(credentials: Credentials, *, timeout: float = DEFAULT_TIME
 
 
 def make_missing_queues(client: OrbitClient) -> None:
-    """Install a lookup function in the client's credentials that also creates a queue if it does not exist.
-
-    This call makes no request. A queue is created when its name is first used, if the credential has `queues:manage`.
-    """
+    """Install a lookup function that also creates a missing queue, if the credential has `queues:manage`."""
 
     def lookup(name: str) -> dict[str, str]:
         visible = _visible_queues(client)
@@ -67,7 +60,7 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
                 client.credentials.queue_id(name)
             return
         except OrbitError as error:
-            # `delay_after` ends the loop by raising `error` if Orbit has definitely refused, or if the time is up.
+            # `delay_after` raises `error` after a definite refusal, or if the time is up.
             time.sleep(backoff.delay_after(error))
 
 

@@ -25,7 +25,6 @@ OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after 
 SHORTEST_PAUSE_SECONDS = 0.02  # between the first polls of a wait that cannot use a long poll
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
 
-# What a task waits for, by the API's `waiting.reason`.
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
     "SEQUENCE": "an earlier task of its sequence",
@@ -57,10 +56,7 @@ def jittered(failures: int, *, first: float, longest: float) -> float:
 
 
 def poll_pauses(longest: float) -> Iterator[float]:
-    """Yield the pauses between the polls of a wait that begins with the first of them, in seconds.
-
-    Each is a tenth of the wait so far, so a result is noticed soon, and a long wait needs few polls.
-    """
+    """Yield the pauses between polls: a tenth of the wait so far, so a result is noticed soon, with few polls."""
     began_at = time.monotonic()
     while True:
         yield min(longest, max(SHORTEST_PAUSE_SECONDS, (time.monotonic() - began_at) / 10))

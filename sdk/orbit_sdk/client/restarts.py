@@ -24,7 +24,9 @@ LONG_OUTAGE_SECONDS = 30.0  # An outage that has lasted this long is no restart.
 FORGET_SECONDS = 10.0  # If no request has failed for this long, the next failure belongs to a new outage.
 
 _SAFE_ACTIONS = (":cancel", ":cancel-tree", ":signal", ":dismiss", ":pause", ":resume", ":sync", ":set", ":delete")
-_BULK_ACTIONS = "/v1/tasks:"  # These are not safe: a repeat would not count the tasks that the first request changed.
+# Bulk actions, such as `/v1/tasks:cancel`, are not safe: a repeat would not count the tasks that the first request
+# changed.
+_BULK_ACTIONS = "/v1/tasks:"
 _is_enabled: ContextVar[bool] = ContextVar("orbit_restart_retries", default=True)
 
 

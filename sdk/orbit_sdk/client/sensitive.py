@@ -10,10 +10,7 @@ from orbit_sdk.models.tasks import Task
 
 
 def task_with_payload(client: OrbitClient, task_id: str) -> Task:
-    """Fetch a task, and fetch it again with its payload revealed if it is sensitive and not erased.
-
-    The first request has no `reveal`, which needs the permission `workers:consume`.
-    """
+    """`reveal` needs the permission `workers:consume`, so it is sent only for a sensitive task."""
     task = client.get_task(task_id)
     if not task.sensitive or task.erased_at is not None:
         return task

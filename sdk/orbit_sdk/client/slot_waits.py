@@ -21,7 +21,7 @@ def is_in_task() -> bool:
 
 
 def warn_if_in_task(timeout: float | None) -> None:
-    """Log a warning at the first wait of each task function in this process. A timeout of 0 is no wait."""
+    """Warn once for each task function in this process."""
     running = _running.get()
     if timeout == 0 or running is None:
         return

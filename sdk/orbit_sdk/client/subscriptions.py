@@ -1,8 +1,8 @@
 """Keeps the state of an event subscription across connections, and receives the frames of each. Both clients use it.
 
-`after="now"` becomes a fixed start, so that a listener misses nothing. An iterator sends no request until its first
-item is needed, and "now" would then be too late. The blocking client therefore asks for the start at once. The async
-client cannot, so it later converts its call's time to the server's.
+An iterator connects only when its first item is needed, so `after="now"` would miss the events since the call. The
+blocking client therefore fixes the start at once, with `read_now`. The async client can do that only later, and goes
+back to its call with `time_before`.
 """
 
 import asyncio
@@ -101,7 +101,7 @@ def read_now(was_closed: Callable[[], bool]) -> Script[EventPage]:
 
 
 def time_before(page: EventPage, seconds: float) -> str:
-    """Return the start that lies `seconds` before the page of `read_now` was read.
+    """Return the value for `after` that lies `seconds` before `read_now` got `page`.
 
     The in-memory Orbit reports no time, so its cursor is returned.
     """

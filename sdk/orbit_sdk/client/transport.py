@@ -39,9 +39,9 @@ SHORT_POLLS_MAX = 4
 IDLE_CONNECTIONS_MAX = 20  # in each pool
 BULKY_BYTES = 64 * KIB
 SHORT_POLL_SECONDS = 1.0
-_BULK_ACTIONS = "/v1/tasks:"
+_BULK_ACTIONS = "/v1/tasks:"  # such as /v1/tasks:cancel
 
-# For each scheme, the prefixes of the `*_PROXY` variables that apply. The first one that is set wins.
+# For each scheme, the `*_PROXY` variables that apply to requests and WebSockets alike. The first one set wins.
 _VARIABLES = {"http": ("http", "all", "ws"), "https": ("https", "all", "wss")}
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
@@ -227,7 +227,7 @@ def proxy_for(url: str) -> str | None:
 
 @contextmanager
 def proxy_errors(url: str) -> Iterator[None]:
-    from websockets.exceptions import InvalidProxy  # A program that makes only HTTP requests need not load it.
+    from websockets.exceptions import InvalidProxy  # Only WebSocket connections use this function and the library.
 
     try:
         yield

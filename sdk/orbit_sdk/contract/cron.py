@@ -44,7 +44,7 @@ def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
         return iter(CronSim(fields, moment))
     except CronSimError:
         minute, hour, day, month, weekday = fields.split()
-        # If a weekday is given too, cron matches either the day or the weekday. Otherwise the error stands.
+        # Cron matches either the day or the weekday, so only a weekday can make up for the error.
         if weekday.startswith("*"):
             raise
         # cronsim before 2.8 refuses a day that the month lacks, although the weekday alone is enough for a match.

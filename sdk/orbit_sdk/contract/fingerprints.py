@@ -67,7 +67,7 @@ class Fingerprint:
         return any(server in stored.servers for server in servers)
 
     def added_to(self, stored: Self) -> Self:
-        # Storing the result keeps a failover today and a key rotation next month from adding up to a copy.
+        # Merge the two, so that a failover today and a key rotation next month do not add up to a copy.
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         merged = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
         # Containers can mount one SQLite file at different paths, and must not keep overwriting each other's places.

@@ -1,8 +1,8 @@
 """Builds the idempotency keys of a gather's children, and its *parts*: step records that list some of the children.
 
-A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
-gather they belong to. The keys contain the parent's ID, so a replay, which has a new ID, would submit the children
-again. To prevent that, it gets a part that lists them.
+A finished gather has one step record under its own name. A worker submits children first and records them afterwards.
+If the task ends in between, only their keys show which gather they belong to. The keys contain the parent's ID, so a
+replay, which has a new ID, would submit the children again. To prevent that, it gets a part that lists them.
 """
 
 import re
@@ -49,7 +49,7 @@ def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
 def remaining_parts(
     gather: str, parent_id: str, task_ids: Sequence[str], *, without: Collection[str]
 ) -> dict[str, dict[str, Any]]:
-    """Return the parts, by step name, that list a gather's children except those that must be submitted again."""
+    """For a replay, return the parts by step name that list a gather's children, `without` those to submit again."""
     remaining = {position: task_id for position, task_id in enumerate(task_ids) if task_id not in without}
     return {part_name(gather, 1): GatherPart(parent_id, "", remaining).encode()} if remaining else {}
 

@@ -1,8 +1,9 @@
 """Generates and recognizes idempotency keys, and compares two calls that use the same one.
 
 A key's form tells the server how it can be repeated. A *direct* key, of a call that bypasses the outbox, is not used
-again. An *outbox* key is repeated only while its entry is pending. A *workflow* key is derived again in each attempt,
-and stands for the same call whatever the submission contains.
+again. An *outbox* key is repeated only while its entry is pending. A *workflow* key is computed again in each attempt,
+and stands for the same call whatever the submission contains. A key may begin with a *label*, such as Celery's task ID,
+by which a search finds it.
 
 A *digest* tells whether two uses of a key differ only in options, after the first task has been deleted. It is a hash
 of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
@@ -41,7 +42,7 @@ def new_direct_key() -> str:
 
 
 def new_outbox_key(label: str = "") -> str:
-    """A valid `label` begins the key, so that a search by prefix finds it."""
+    """An invalid `label` is left out."""
     prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
@@ -79,7 +80,7 @@ def is_outbox_key(key: str) -> bool:
 
 
 def cause_in(key: str) -> str | None:
-    """Return the task ID or the reference in a follow-up task's key."""
+    """Return the ID or reference of the task that a follow-up task with this key follows."""
     match = _FOLLOW_UP_KEY.fullmatch(key)
     return None if match is None else match[1]
 
@@ -95,10 +96,10 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     options = {name: submission.get(name) for name in OPTIONS}
     # Django's own priority is compared, because it can be converted to different priorities of Orbit.
     options["priority"] = payload.get("priority", options["priority"])
-    # Releases can derive different keys for `unique=True`, so only the fact that the key is derived counts.
+    # `unique=True` *derives* a unique key from the arguments. Releases differ in how, so its value must not count.
     if is_derived(options["unique_key"]):
         options["unique_key"] = True
-    # The column has no room for another hash, so this last, optional one includes `sequence_on_failure`.
+    # A stored digest has no room for another hash, so this last, optional one includes `sequence_on_failure`.
     sequence_key = options.pop("sequence_key")
     if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]

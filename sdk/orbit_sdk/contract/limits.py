@@ -79,7 +79,7 @@ CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
 JITTER_RATIO = 0.2  # A retry's delay varies by up to this fraction in either direction.
-WITHOUT_JITTER = "8000"  # An attempt whose ID ends with this gets the unchanged delay.
+WITHOUT_JITTER = "8000"  # The in-memory server ends attempt IDs with this, for which `jitter_of` is 0.5.
 
 
 def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
@@ -104,10 +104,10 @@ class EndingKind(enum.StrEnum):
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    # The pauses between checks for erasing a sensitive payload double, so that a long wait costs little.
+    """The pauses between checks whether a sensitive payload can be erased double, so that a long wait costs little."""
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)
 
 
 def jitter_of(attempt_id: str) -> float:
-    """Return a number from 0 to 1, from the random end of the ID. With 0.5, the delay does not change."""
+    """Return a number from 0 to 1 that varies a retry's delay. With 0.5, the delay does not change."""
     return int(attempt_id[-4:], 16) / 0x10000

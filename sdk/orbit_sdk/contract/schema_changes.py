@@ -90,7 +90,7 @@ class WaitReporter:
         if connection.vendor == "mysql" and (table := changed_table(sql)):
             self._unchanged_table = table
             with connection.wrap_database_errors:
-                # With the driver's own cursor, the statements of `change_table` do not pass through this wrapper again.
+                # The driver's own cursor keeps `change_table` from passing through this wrapper again.
                 result = change_table(context["cursor"].cursor, sql, run)
             self._unchanged_table = None
             return result
@@ -99,7 +99,7 @@ class WaitReporter:
     def pause(self, connection: Any) -> None:
         time.sleep(RETRY_PAUSE_SECONDS)
         if self._unchanged_table is not None:
-            # A transaction that began during the pause cannot have blocked the change, so list only older ones.
+            # A transaction that began during the pause cannot have blocked the change.
             cause = describe_blockers(connection, self._unchanged_table, open_seconds=RETRY_PAUSE_SECONDS)
             self.say(f"Orbit's migration is waiting for {cause}")
             self._unchanged_table = None

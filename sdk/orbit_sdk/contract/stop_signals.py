@@ -89,7 +89,7 @@ class DuplicateFilter:
     until: float = -math.inf  # Signals before this monotonic time are duplicates.
 
     def admit(self) -> bool:
-        """Return whether a signal that arrives now is a new request."""
+        """Return whether a signal is a new request."""
         now = time.monotonic()
         if now < self.until:
             return False
@@ -111,6 +111,8 @@ class _Requests:
 
 @dataclass(frozen=True)
 class _DeferredHandler:
+    """Ignores duplicates after a block has ended, and then gives way to the previous `handler`."""
+
     handler: _Handler
     until: float
 

@@ -1,8 +1,8 @@
 """Builds the queries of `orbit_task_tag`, which has a row for each tag of each task.
 
 A search may want only the few failed tasks among a tag's millions, so the table has copies of each task's final state
-and handler. A *seek* reads one range of an index on them, and a search merges a page from each seek. In the SQL, `g` is
-a row of the table, and `t` its task.
+and `handler_ref`, its handler's ID. A *seek* reads one range of an index on them, and `ids_query` merges a page from
+each seek. In the SQL, `g` is a row of the table, and `t` its task.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -20,15 +20,16 @@ HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 
 FEW_TAGGED_MAX = 200  # With no more unfinished tasks than this, a tag's own rows are cheap to read.
 FEW_IN_STATE_MAX = 5000  # the most tasks that a search lists by their state, instead of reading the tag's rows
 
-# PostgreSQL has no index hints. These indexes get a condition that is always true, so only a query that repeats it can
-# use them.
+# PostgreSQL has no index hints. So these indexes are partial, with a condition that is always true, and only a query
+# that repeats it can use them.
 CONDITIONS = {
     "tag_by_state": "length(final_state) <> -1",
     "tag_by_handler": "abs(handler_ref) <> -1",
 }
 _HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
-# A query tests `condition OR _SEEMS_EXPENSIVE`. With the wanted index, the planner knows that every row meets the
-# condition, and drops the test. Any other plan keeps it, and so seems to run a costly subquery for each row.
+# The planner could still choose another index, so a query also tests `condition OR _SEEMS_EXPENSIVE`. With the wanted
+# index, it knows that the condition holds, and drops the test. Any other plan seems to run a costly subquery for each
+# row.
 _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0)) >= 0"
 
 
@@ -90,7 +91,7 @@ class TagIndex:
         namespace, values = wanted.namespace
         queues = f"SELECT queue_id FROM {self.table_prefix}orbit_queue WHERE namespace_id = {namespace}"
         queue_ids = self._column(queues, values)
-        # `_table` calls every table `g`, so in this query alone `g` is a task.
+        # `task_to_claim` indexes tasks by queue and state. In this query alone, `g` is a task.
         tasks = f"{self._table('orbit_task', 'task_to_claim')} g.queue_id IN ({_placeholders(queue_ids)})"
         sql = f"SELECT g.task_id FROM {tasks} AND g.state IN ({states}) LIMIT {FEW_IN_STATE_MAX + 1}"
         task_ids = self._column(sql, queue_ids)

@@ -11,5 +11,7 @@ The SDK's commands and a server with ORBIT_OUTBOXES both run it. A relay works o
 - An entry's `request` is its submission, as JSON. Its `position`, or else its ID, is its order among the calls.
 - An entry's `fairness_hash` identifies its queue in the high bits and its fairness key in the low bits. Its `burst`
   identifies its debounce group, in which releases before 2.0 let a newer entry *supersede* an older one.
+- An *old cancel* is release 1.10.0's form of a canceled entry: REFUSED, with the code CANCELING.
+- An entry of a sequence has a *place*: a row in another table, whose *digest* identifies the sequence.
 - A *tree* is a task together with its descendants.
 """

@@ -1,7 +1,7 @@
 """Delivers the commands: those with one reference in order, after the task's entry. Each is idempotent.
 
-A group's commands have the same `next_attempt_at`. A request takes one *page* of due commands. A large group must not
-delay a later cancel or signal, so if the first page is full, a page of later groups goes first.
+A group is identified by its commands' `next_attempt_at`. A request takes one *page* of due commands. A large group must
+not delay a later cancel or signal, so if the first page is full, a page of later groups goes first.
 
 The *cut group* is the one that continues beyond the page. Canceling one of its tasks could let another start before a
 later page cancels it. So Orbit may *defer* such cancels, which are sent again at the end of their group.
@@ -20,14 +20,14 @@ from .statements import COMMAND_TABLE, id_list, with_storable_text
 from .table import IS_DELIVERABLE, Entry, OutboxTable
 
 CANCELS_MAX = 200  # the most commands in one request
-COMMANDS_PER_ROUND = 32  # of these, the most that are not cancels, because each takes a transaction of its own
+COMMANDS_PER_ROUND = 32  # the most signals and schedule changes among them, because each takes its own transaction
 
 
 class Command(NamedTuple):
     id: int
     reference: str
     entry_id: int | None
-    action: str  # CANCEL, SIGNAL or SCHEDULE, unless a later release has written the row
+    action: str  # CANCEL, SIGNAL, SCHEDULE, or one from a later release
     name: str
     payload: str  # JSON: the signal's payload, the cancel's reason and scope, or the schedule's change
     attempts: int
@@ -84,11 +84,13 @@ class Commands:
         return self._statuses
 
     def reasons_of(self, entries: Sequence[Entry]) -> dict[int | None, str | None]:
+        """Return the reason of each entry's first cancel, by the entry's ID."""
         pending = self._pending([entry.reference for entry in entries]).values()
         cancels = [command for commands in pending for command in commands if command.action == "CANCEL"]
         return {cancel.entry_id: tree_cancels.reason_in(cancel.payload) for cancel in reversed(cancels)}
 
     def _due_pages(self) -> list[_Page]:
+        """Return the first page. If it is full, a later one that no single group fills goes before it."""
         first = self._page(after=None)
         large_group = first.cut_group
         while large_group is not None:
@@ -156,7 +158,7 @@ class Commands:
         return [_with_defer(item) if item.due.group == cut_group else item for item in items]
 
     def _settled_entries(self, entry_ids: set[int]) -> dict[int, _EntryState]:
-        """Read the commands' entries. Send the canceled ones first, so that a group's cancels travel together."""
+        """Read the commands' entries, after sending the tombstones that their cancels wait for, all together."""
         entries = self._read_entries(entry_ids)
         old_cancels = [entry_id for entry_id, entry in entries.items() if entry.is_old_cancel]
         old_rows.convert_cancels(self._table.connection, old_cancels, self._table.timestamp())
@@ -176,6 +178,7 @@ class Commands:
         return {entry_id: _EntryState._make(values) for entry_id, *values in rows}
 
     def _row_or_answer(self, command: Command, entry: _EntryState | None) -> Row | Answer:
+        """Return the row to send, or the answer if that is certain without Orbit."""
         if entry is not None and entry.state != "SENT":
             return self._answer_without_task(command, entry)
         members = {"kind": command.action, "task_id": command.reference if entry is None else entry.task_id}
@@ -210,7 +213,8 @@ class Commands:
 
     def _deliver(self, items: Sequence[_Item]) -> None:
         answers = self._answers(items)
-        # A large tree uses up the time of its request. That must not delay the cancels of other groups.
+        # An UNFINISHED cancel's large tree has used up the request's time. Each group gets its own request, so that it
+        # is not delayed by another's tree.
         unfinished = [item for item in items if answers[item.command].status == Status.UNFINISHED]
         groups = sorted({item.due.group for item in unfinished})
         for group in groups if len(groups) > 1 else []:
@@ -221,7 +225,7 @@ class Commands:
         answers = self._orbit.deliver(self._table.outbox_id, [item.row for item in items])
         by_command = {}
         for item, answer in zip(items, answers, strict=True):
-            # A signal that preceded its entry's cancel finds only the tombstone. That is no error of its sender.
+            # The entry was canceled after this signal was written, so the refusal is no error of its sender.
             is_overtaken = item.is_of_tombstone and item.command.action == "SIGNAL"
             is_moot = is_overtaken and answer.code == "FAILED_PRECONDITION"
             by_command[item.command] = Answer(Status.DONE) if is_moot else answer

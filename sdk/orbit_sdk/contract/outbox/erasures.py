@@ -31,7 +31,10 @@ class _Erasure(NamedTuple):
 
 
 def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
-    """Return whether another round has work at once. Rows with another action are 1.10.0's schedule changes."""
+    """Check the due erasures, and return whether another round has work at once.
+
+    Release 1.10.0 stores schedule changes in the same state, so those are converted here.
+    """
     query = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     erasures = [_Erasure._make(row) for row in table.execute(query, table.destination, table.timestamp())]
     for erasure in erasures:
@@ -46,6 +49,7 @@ def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
 
 
 def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
+    """Check every erasure, due or not."""
     condition = f"state = '{STATE}' AND destination = %s AND action = '{ACTION}'"
     for erasure_id, entry_id in table.execute(
         f"SELECT id, entry_id FROM {COMMAND_TABLE} WHERE {condition}", table.destination
@@ -89,6 +93,6 @@ def _sensitive_members(request: str) -> dict[str, Any] | None:
         members = json.loads(
             request, parse_int=str.encode, parse_float=str.encode, object_pairs_hook=lambda pairs: dict(sorted(pairs))
         )
-    except ValueError:  # A relay refuses a damaged entry, and stores the reason.
+    except ValueError:  # The relay refuses a damaged entry itself.
         return None
     return members if isinstance(members, dict) and members.get("sensitive") is True else None

@@ -2,9 +2,8 @@
 
 Half of a full batch goes to the *rotation*: to the queues in turn, and within each to its keys in turn. The relay walks
 an index and jumps over the rest of each key that fills a *page* (one read), so the cost does not grow with the backlog.
-
-Entries without a key count as one more key, and those of older SDKs as one more queue. Below, a `key` is a whole
-fairness hash.
+Entries without a key count as one more key, and those of SDKs before 1.6 as one more queue. Below, a `key` is a whole
+fairness hash, and a `Queue` is the range of its keys.
 """
 
 from collections.abc import Collection, Sequence
@@ -17,7 +16,7 @@ PAGES = 4  # the reads for one batch, which its queues share
 QUEUE_PAGES_MIN = 2  # If a key fills the first page, the second shows whether it is the last key.
 PAGE_ENTRIES = 32
 QUEUE_BITS, KEY_BITS = 24, 36
-FIRST_WITH_QUEUE = 1 << 62  # Hashes that include a queue begin here. Those of older SDKs are lower.
+FIRST_WITH_QUEUE = 1 << 62  # Lower hashes are from before 1.6, and include no queue.
 
 Queue = range
 
@@ -30,6 +29,7 @@ class KeyRotation:
         self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
     def share(self, batch: Sequence[Entry]) -> list[Entry]:
+        """Return a batch in which the rotation's entries alternate with the first ones of `batch`."""
         rotation_size = (len(batch) + 1) // 2
         queues = self._next_queues(min(QUEUES, rotation_size))
         due_by_queue = {}
@@ -48,7 +48,7 @@ class KeyRotation:
         return [entries[entry_id] for entry_id in chosen if entry_id in entries]
 
     def put_back(self, entry_ids: Collection[int]) -> None:
-        """Restore the turns of the keys and queues whose entries `share` chose, but the request had no room for."""
+        """Give the next turn to the keys and queues whose entries `share` chose, but the request had no room for."""
         # In reverse, so that the earliest missed queue is next.
         for queue, due_by_key in reversed(self._last_due.items()):
             missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]
@@ -68,7 +68,7 @@ class KeyRotation:
                 queues.append(_queue_of(key))
                 self._after_queue = queues[-1].stop - 1
                 continue
-            # Begin again only if no queue has been found yet, so that none is listed twice.
+            # At the end of the index, wrap around only if no queue was found, so that none is listed twice.
             nothing_is_pending = self._after_queue == BEFORE_ALL_KEYS
             self._after_queue = BEFORE_ALL_KEYS
             if queues or nothing_is_pending:
@@ -94,7 +94,7 @@ class KeyRotation:
 
 
 def counts_from_acceptance(fairness_hash: int) -> bool:
-    """Whether the entry is from before 1.6, so that its delay and deadline count from acceptance, not from the call."""
+    """Whether the entry's delay and deadline count from acceptance, as before 1.6, and not from the call."""
     return fairness_hash < FIRST_WITH_QUEUE
 
 

@@ -1,7 +1,6 @@
 """Converts the rows that a web process of 1.10.0 still writes during a deploy.
 
-It marks the cancel of an unsent entry as REFUSED with the code CANCELING, and stores the change of a schedule as
-DEFERRED instead of PENDING.
+That release writes old cancels, and stores the change of a schedule as DEFERRED instead of PENDING.
 """
 
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ def convert_cancels(connection: Any, entry_ids: Sequence[int], now: object) -> N
 
 
 def convert_read_entry(columns: dict[str, Any]) -> None:
+    """Convert an old cancel only in memory."""
     if columns.get("error_code") == CANCELING:
         columns.update(_canceled_columns(columns.get("updated_at")))
 

@@ -1,8 +1,8 @@
 """Deletes sent entries: when Orbit has deleted an entry's succeeded task, or after `KEPT`.
 
-ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a *period* of their own, but an outbox does not know how its tasks
-ended. So the relay sends Orbit the keys of older entries, and deletes those that Orbit *releases*. The request also
-tells Orbit that they will not be sent again.
+ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a retention *period* of their own, but an outbox does not know how its
+tasks ended. So the relay sends Orbit the keys of older entries, and deletes those whose tasks are gone, which Orbit
+*releases*. The request also tells Orbit that they will not be sent again.
 """
 
 import time
@@ -15,7 +15,7 @@ from .table import BEFORE_ALL_KEYS, OutboxTable, Timestamp
 
 KEPT = timedelta(days=30)
 SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younger entries need no request.
-# A task's period starts when it ends, not when its entry is sent.
+# Added to the period, which starts when a task ends, not when its entry is sent.
 LAG = timedelta(hours=1)
 REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
 KEYS_MAX = 200

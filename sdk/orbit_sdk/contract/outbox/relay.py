@@ -97,9 +97,9 @@ class Rounds:
         return fitting
 
     def _send_overtaken(self, accepted: Sequence[Entry]) -> None:
-        """Send the older calls of the accepted entries' debounce groups now.
+        """Send now the older calls that these entries have *overtaken* in their debounce groups.
 
-        Orbit would run such an *overtaken* call if it arrived after the newer task's start.
+        Orbit discards such a call, but would run it if it arrived after the newer task's start.
         """
         debounced = [entry for entry in accepted if entry.debounce_group is not None and not entry.is_canceled]
         self._send_ahead(self._table.overtaken_by(debounced, OVERTAKEN_MAX))
@@ -114,7 +114,7 @@ class Rounds:
                 entries = entries[len(part) :]
 
     def _send(self, entries: Sequence[Entry]) -> dict[int, str]:
-        """Return the statuses of the entries that were tried."""
+        """Send one request, record its answers, and return the statuses of the entries that were tried."""
         reasons = self._commands.reasons_of([entry for entry in entries if entry.is_canceled])
         rows = [self._row(entry, reasons.get(entry.id)) for entry in entries]
         statuses: dict[int, str] = {}

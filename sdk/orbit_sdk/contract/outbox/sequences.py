@@ -3,8 +3,6 @@
 A request begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts none after one that it
 refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need no lock.
 
-Each unsent entry of a sequence has a row in another table, its *place*, whose *digest* identifies the sequence.
-
 If a call with a unique key or a debounce key overtook a cancel, Orbit could merge it with the task that is about to be
 canceled. The outbox has no column for the unique key, so a call waits for the earlier cancels of all unique and
 debounced tasks in its queue.
@@ -21,7 +19,7 @@ from .table import Entry, OutboxTable, Timestamp
 
 _INDEX = "orbit_outbox_by_sequence"
 
-POSTPONE_SECONDS = 1.0  # for which a waiting entry is postponed
+POSTPONE_SECONDS = 1.0
 _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a call wait without need.
 
 
@@ -31,14 +29,15 @@ class _Place(NamedTuple):
     queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
-    # An atomic task's `on_commit` callback will make the call. Until then the entry is dated in the future.
+    # An atomic task wrote the entry ahead of the `on_commit` callback that enqueues it. Until then it is dated in the
+    # future.
     awaits_callback: bool
 
     def can_go_with(self, first: _Place) -> bool:
-        """Return whether one request can have both entries.
+        """Whether this entry can be in one request with its sequence's first.
 
-        They need the same queue. If one queue was deleted, Orbit would accept the later entry, and the relay would send
-        the earlier one again, out of order.
+        Both need the same queue. Orbit passes over an entry of a deleted queue, which the relay would then resend out
+        of order.
         """
         return self.is_due and self.queue_hash == first.queue_hash
 
@@ -73,6 +72,7 @@ class Sequences:
         return [entry for entry in sendable if not self.must_wait(entry.id)]
 
     def stop_at(self, entry_id: int) -> None:
+        """Note that the entry stays pending, so that the later ones of its sequence must wait."""
         digest = self._digests.get(entry_id)
         if digest is not None:
             self._stopped_at[digest] = min(entry_id, self._stopped_at.get(digest, entry_id))
@@ -94,7 +94,10 @@ class Sequences:
         return dict(self._table.execute(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
     def _in_order(self, batch: Sequence[Entry]) -> Iterator[int]:
-        """Yield the IDs to send. A sequence that cannot be sent is postponed, or it would fill later batches."""
+        """Yield the batch's IDs, with each sequence's oldest in place of its entries.
+
+        If a sequence's first entry is not due, its entries are postponed, or they would fill later batches.
+        """
         entries_per_sequence = Counter(self._digests.values())
         oldest = self._oldest(entries_per_sequence)
         replacements = {digest: _sendable_together(places) for digest, places in oldest.items()}
@@ -124,7 +127,7 @@ class Sequences:
             for digest in limits:
                 unsent = [places[entry_id] for entry_id in ids_by_digest[digest] if entry_id in places]
                 oldest[digest] = [place for place in unsent if place.state == "PENDING"]
-            # Some places belong to sent or refused entries. The next read begins at the start, because lower IDs may
+            # Refused or sent entries may have left too few, so read more. Begin at the start, because lower IDs may
             # have committed meanwhile.
             limits = {
                 digest: limit * 4
@@ -175,8 +178,8 @@ def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
 class CancelWaits:
     """Delays the entries that follow a cancel.
 
-    Such an entry stays due for one round, in which the cancels are usually delivered. It is then postponed, so that it
-    does not fill the batches.
+    Such an entry stays due for one round, in which the cancel is usually delivered. After that, or if the cancel is
+    postponed, the entry is postponed too, so that it does not fill the batches.
     """
 
     def __init__(self, table: OutboxTable) -> None:
@@ -210,7 +213,7 @@ def _behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     """
     # `queue` is NULL for a cancel without an entry, and for an entry from before 1.6. It then matches every queue.
     queue = f"CASE WHEN fairness_hash >= {FIRST_WITH_QUEUE} THEN fairness_hash >> {KEY_BITS} END"
-    # `request IS NULL` finds the cancels without an entry.
+    # A cancel matters if its entry is debounced or unique, or if it has none (`request IS NULL`).
     cancels = (
         f"SELECT {queue} AS queue_hash, CASE WHEN c.next_attempt_at > %s THEN 1 ELSE 0 END AS is_postponed,"
         " MIN(c.created_at) AS requested_at"

@@ -29,7 +29,7 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
     updated = _update_without_message(database, changes, guard)
     if updated < len(changes):
         updated += _update(database, changes, guard)
-    # The update of a single entry waits for its lock.
+    # Only an update of several entries skips locked ones.
     if updated != len(changes) and len(changes) != 1:
         _update_one_by_one(database, changes, guard)
 
@@ -78,13 +78,13 @@ def member_of(request: str, name: str) -> object:
     try:
         # As an int, a very long number would exceed Python's limit of digits.
         members = json.loads(request, parse_int=float)
-    except ValueError:  # The relay refuses a damaged entry when it sends it.
+    except ValueError:  # The relay refuses a damaged entry itself.
         return None
     return members.get(name) if isinstance(members, dict) else None
 
 
 def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
-    """On SQLite, NOT INDEXED leaves only the primary key."""
+    """Return the table with a hint to use this index. On SQLite, NOT INDEXED leaves only the primary key."""
     if database.vendor not in ("mysql", "sqlite"):
         return table
     if database.vendor == "mysql":
@@ -153,6 +153,7 @@ def id_list(ids: Iterable[int]) -> str:
 
 
 def with_storable_text[ResultT](execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
+    """If the database cannot store a character, try again with escaped text."""
     try:
         return execute(statement, *values)
     except Exception as error:

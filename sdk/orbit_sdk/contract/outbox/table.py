@@ -1,8 +1,9 @@
 """Runs the relay's SQL on the outbox. Building it with the ORM would take several times longer than running it.
 
 The statistics usually say that nothing is pending, so planners would scan or sort all of a sudden backlog. MySQL and
-SQLite therefore get index hints. On PostgreSQL, subqueries such as `(SELECT 'PENDING')` hide values from the planner,
-and reads start at a *bookmark*, the first pending entry's due time, to skip dead rows.
+SQLite therefore get index hints. On PostgreSQL, subqueries such as `(SELECT 'PENDING')` hide values from the planner.
+While an old snapshot keeps dead rows there, reads skip them by starting at a *bookmark*, the first pending entry's due
+time.
 """
 
 import hashlib
@@ -20,15 +21,16 @@ BEFORE_ALL_KEYS = -1
 SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # Only requests up to this size are read with their entries.
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
-# The first is better if most pending entries are postponed, and the second if most have another destination.
+# The index by due time is better if most pending entries are postponed, and that by priority if most have another
+# destination.
 _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
 # COALESCE makes PostgreSQL read `orbit_outbox_due`, the only index without the destination.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM {COMMAND_TABLE} WHERE {_PENDING_AND_DUE}"
 DUE_ERASURES = f"FROM {COMMAND_TABLE} WHERE state = 'DEFERRED' AND destination = %s AND next_attempt_at <= %s"
-# A command waits for its entry to be sent, unless that was canceled or superseded. The tests below have the form
-# `(SELECT …) IS NULL`, because MariaDB can answer NOT EXISTS by reading all entries first.
+# A command waits for its entry to be sent, unless that was canceled or superseded. The SQL avoids NOT EXISTS, for
+# which MariaDB can read all entries first.
 _AWAITED_ENTRY = (
     f"SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = {COMMAND_TABLE}.entry_id AND e.state <> 'SENT'"
     f" AND e.canceled_at IS NULL AND e.superseded_by IS NULL AND NOT e.{old_rows.IS_CANCELING}"
@@ -73,7 +75,7 @@ class Entry(NamedTuple):
 
 class Work(NamedTuple):
     entries: list[Entry]
-    has_commands: bool  # A command is due, even if its entry must be sent first.
+    has_commands: bool  # A command is due, and its entry is due too or need not be awaited.
     has_keys: bool  # The backlog's entries differ in their queues or fairness keys.
     has_erasures: bool
 
@@ -98,7 +100,7 @@ class OutboxTable:
         return hashlib.sha256(f"{name}\n{self.destination}".encode()).hexdigest()[:32]
 
     def may_have_work_within(self, seconds: float) -> bool:
-        """PostgreSQL plans this much faster than `find_work`."""
+        """A check for idle polling, which PostgreSQL plans much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # The query would read the dead rows.
             return True
         return bool(self.execute(_ANY_DUE, *[self.destination, self.timestamp(seconds=seconds)] * 3))
@@ -111,7 +113,7 @@ class OutboxTable:
         return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
 
     def find_backlog(self, order: Order, limit: int) -> Work:
-        """Read the due entries that come first in `order`, without reading the rest of a backlog."""
+        """Unlike `find_work`, read the first due entries in any `order`, and find out `has_keys`."""
         vendor = self.connection.vendor
         table, pending = self._on_mysql_by_index(_DUE_INDEXES), self._in_backlog()
         if vendor == "sqlite" and order == BY_PRIORITY:
@@ -171,7 +173,7 @@ class OutboxTable:
         return [Entry._make(row) for state, *row in rows if state == "PENDING"]
 
     def overtaken_by(self, debounced: Sequence[Entry], limit: int) -> list[int]:
-        """Return up to `limit` older pending entries of each of these entries' debounce groups."""
+        """Return the IDs of up to `limit` older pending entries in each one's debounce group."""
         newest = {entry.debounce_group: entry for entry in sorted(debounced, key=lambda entry: entry.number)}
         if not newest:
             return []
@@ -185,7 +187,7 @@ class OutboxTable:
         )
         now = self.timestamp()
         rows = self.execute(statement, *[value for group in newest for value in (now, group, self.destination)])
-        # An entry that waits for an `on_commit` callback is dated in the future, because its call is yet to be made.
+        # An atomic task's entry is dated in the future until its `on_commit` callback makes the call.
         return [
             entry_id
             for entry_id, position, group, is_made in rows
@@ -267,7 +269,7 @@ class OutboxTable:
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Ignore `previous`, because a slow transaction may commit an earlier entry."""
+        """Search from the start, and not from `previous`, because a slow transaction may commit an earlier entry."""
         first = (
             f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         )

@@ -1,10 +1,10 @@
 """Writes and reads the payload of a stored cancel.
 
-A payload that is only a reason, as JSON, cancels one task, whichever calls share it. Any other payload is
-`{"tree": {"reason": …}}`, with these optional members beside the reason:
+Unique or debounced calls can share one task. A payload that is only a reason, as JSON, cancels a task for all of them,
+but not its descendants. Any other payload is `{"tree": {"reason": …}}`, with these optional members beside the reason:
 
-- `scope`: TAGGED for a cancel by tag, or TASK if the descendants continue.
-- `tag`: the cancel means only the calls with this tag, if several calls share the task.
+- `scope`: TREE by default, TAGGED for a cancel by tag, or TASK if the descendants continue.
+- `tag`: the cancel means only the calls with this tag.
 - `one_call`: it means only the call that has the command's reference.
 - `require_unfinished`: it is refused if the whole tree had ended.
 
@@ -14,7 +14,7 @@ A relay leaves a command pending if it does not know one of its members.
 import json
 from typing import Any, NamedTuple
 
-SCOPES = ("TASK", "TREE", "TAGGED")  # Every scope but TASK includes the descendants.
+SCOPES = ("TASK", "TREE", "TAGGED")  # from narrowest to widest; TAGGED includes the descendants too
 _MEMBERS = ("reason", "scope", "tag", "one_call", "require_unfinished")
 
 Payload = dict[str, dict[str, Any]]
@@ -23,14 +23,14 @@ Payload = dict[str, dict[str, Any]]
 class CancelRequest(NamedTuple):
     reason: str | None
     scope: str = "TASK"
-    defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
+    defer: bool = False  # Orbit may postpone it if the task's end could start one that is yet to be canceled.
     require_unfinished: bool = False
-    # The calls to cancel, if several share the task, by references and tags. Without either, the whole task is
-    # canceled.
+    # The calls to cancel, by references and tags. Without either, the whole task is canceled.
     calls: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
 
     def combined_with(self, later: CancelRequest) -> CancelRequest:
+        """Return one request that covers both cancels of a task."""
         both = (self, later)
         means_task = any(not request.calls and not request.tags for request in both)
         return self._replace(
@@ -67,7 +67,7 @@ def request_of(reference: str, payload: str) -> CancelRequest:
 
 
 def _acceptable(reason: str | None) -> str | None:
-    """Replace NUL, for which Orbit would refuse a cancel whose caller can no longer be told."""
+    """Replace NUL. Orbit would refuse the cancel for it, when its caller can no longer be told."""
     return reason and reason.replace("\0", "\N{REPLACEMENT CHARACTER}")
 
 

@@ -22,7 +22,7 @@ _DEFAULT_PORTS = ("3306", "5432")
 
 
 def wake_relay(address: bytes) -> None:
-    # No relay listens here, or it has unread wake-ups. Either way, a poll finds the entry.
+    # An error means that no relay listens, or that it has unread wake-ups.
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.setblocking(False)  # With only MSG_DONTWAIT, Python would retry until `socket.getdefaulttimeout()`.
         sender.sendto(b"\0", address)

@@ -4,11 +4,12 @@ This package writes each Celery message to the outbox (`outgoing/`), follows it 
 runs it as one of Orbit's tasks (`worker/`). `installation.py`, `transport.py` and `control.py` connect it to Celery.
 
 - A *delivery* is the row that follows one message through its retries and replays, and records what Celery has been
-  told about it. Its primary key is the reference of the message's outbox entry. `stages.py` has its state machine.
+  told about it. Its primary key is the reference of the message's outbox entry. Its `task_id` is that of Orbit's task,
+  and is empty until an attempt or the synchronizer *links* the two.
 - The *synchronizer* is the worker's job that compares deliveries with Orbit's tasks. It tells Celery the outcomes that
   no attempt has stored, such as cancels and crashes. Setting a delivery's `check_at` to 0 makes it look at once.
-- A call with a unique key *joins* an equal task that is unfinished, instead of creating its own.
-- A *replay* is a new task that repeats an ended one.
+- A call with a unique key *joins* an equal task that is unfinished, instead of creating its own. Only the delivery of
+  a unique, sensitive or oversized call stores its `message`.
 - A *tenant* is one of the project's own tenants. `Delivery.tenant` is "" for none, and None if it is unknown.
 
 The other terms are Celery's. A *signature* describes a call, and an *errback* is a signature that runs after a failure.

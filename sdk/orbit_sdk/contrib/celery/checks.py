@@ -201,7 +201,7 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
     except ConfigError as error:
         yield _error("E005", str(error))
         return
-    # These calls are made only for the ConfigError that they may raise.
+    # Only a ConfigError from these calls matters.
     try:
         check_submission(SubmitTask("queue", "handler", None, retry=options.retry))
         options.load_reconcile(task.run, takes_context=False)

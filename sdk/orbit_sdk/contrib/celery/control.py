@@ -33,7 +33,7 @@ _ADVICE = {
 
 
 class OrbitControl(Control):
-    """The class of `app.control` for an app whose broker is Orbit."""
+    """The class of `app.control`."""
 
     def broadcast(
         self,

@@ -31,13 +31,12 @@ def install() -> None:
     require(internals.INSTALLATION_NAMES)
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
     BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
-    internals.let_pools_grow(SCHEME)
+    internals.let_pools_grow(SCHEME)  # Waiting for one of kombu's producers could deadlock.
     internals.replace_default_control(CONTROL)
-    internals.remember_declared("orbit")
+    internals.remember_declared("orbit")  # Annotations would overwrite the options in `@task(orbit=…)`.
     internals.choose_worker_class(_worker_for)
-    messages.watch_published()
-    # `workflow_ids` wraps this method again, so that a workflow's transaction includes the last batch of the group's
-    # messages.
+    messages.watch_published()  # A transport gets only the serialized body.
+    # This must precede `workflow_ids.install()`, whose transaction has to include the group's last batch.
     group.apply_async = _in_batches(group.apply_async)
     workflow_ids.install()
     signals.worker_init.connect(_refuse_other_worker)
@@ -55,6 +54,8 @@ def refuse_result_backend(**options: object) -> NoReturn:
 
 
 def _in_batches(apply_async: Callable[..., Any]) -> Callable[..., Any]:
+    """Write a group's messages together, because a transaction for each is slow."""
+
     @wraps(apply_async)
     def send(members: group, *args: Any, **options: Any) -> Any:
         if not uses_orbit(members.app) or members.app.conf.task_always_eager or _has_generator(members):
@@ -96,8 +97,12 @@ def _worker_for(app: Celery) -> str | None:
 
 
 def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
-    """Raise an ordinary exception. SystemExit would end a test run that calls `start_worker()`, or make it hang."""
-    # Orbit's worker class has a `Blueprint` that does not derive from Celery's, so it passes.
+    """Refuse Celery's own worker, which cannot receive from Orbit.
+
+    It starts if the `celery` program has not loaded the SDK's plugin, which pip registers, or in `start_worker()`.
+    SystemExit would end or hang a test run, so the error is an ordinary one.
+    """
+    # The `Blueprint` of Orbit's worker does not derive from Celery's.
     if isinstance(sender, WorkController) and issubclass(sender.Blueprint, Blueprint) and uses_orbit(sender.app):
         advice = (
             "Install orbit-sdk with pip, and run `celery worker` or app.Worker(). "

@@ -121,11 +121,10 @@ def registered_task(app: Celery, name: str) -> Task | None:
 
 
 def let_pools_grow(transport: str) -> None:
-    """Make kombu's pools for this transport add a producer or a connection when they have none free.
+    """Make kombu's pools for this transport grow when no producer or connection is free.
 
-    Waiting for a free one could deadlock: the threads that use them may be waiting for a database connection or a lock
-    that the caller has. `broker_pool_limit = 0` would avoid that too, but it would build a producer and a connection
-    for every message, also for the other brokers in the process.
+    Waiting could deadlock: the threads that use them may be waiting for a database connection or a lock that the caller
+    has. `broker_pool_limit = 0` would build a producer and a connection for every message, also for other brokers.
     """
 
     def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:

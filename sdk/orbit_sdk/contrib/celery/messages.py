@@ -118,10 +118,10 @@ class Message:
         return {"celery": celery_part}
 
     def _readable_body(self) -> list[Any] | None:
-        """Return the body as [args, kwargs, embed] if it is plain JSON, or else None.
+        """Return a plain JSON body as [args, kwargs, embed], or else None.
 
-        `of_payload` rebuilds the body with `json.dumps`. A project's own JSON serializer may write other bytes, so a
-        body counts as plain only if `json.dumps` reproduces it exactly.
+        `of_payload` rebuilds the body with `json.dumps`, so that must reproduce it exactly. A project's own serializer
+        may write other bytes.
         """
         if (self.content_type, self.content_encoding) != (JSON, "utf-8") or self.headers.get("compression"):
             return None

@@ -51,8 +51,7 @@ class Delivery(models.Model):
     message: OptionalText = models.TextField(null=True, help_text="as JSON, if the task's payload may not hold it")
     retry: OptionalText = models.TextField(null=True, help_text="the message of the latest retry, as JSON")
     outcome: OptionalText = models.TextField(null=True, help_text="what an attempt reports to Orbit, as JSON")
-    # A replay returns the state to WAITING, but leaves these two flags set. Otherwise a chord would count the task
-    # twice, and the rest of its chain would be sent twice.
+    # A replay leaves these flags set, or a chord would count the task twice, and its chain would be sent twice.
     has_ended: Flag = models.BooleanField(default=False, help_text="its chord has counted it")
     has_succeeded: Flag = models.BooleanField(default=False, help_text="its chain and callbacks were sent")
 

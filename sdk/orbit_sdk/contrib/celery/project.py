@@ -190,5 +190,5 @@ this_process = _ThisProcess()
 
 
 def this_worker() -> Identity:
-    """Return the worker's identity. Without a worker, as in a test, it has Celery's default name."""
+    """Without a worker, as in a test, the identity has Celery's default name."""
     return this_process.identity or Identity(str(default_nodename(None)), os.getpid())

@@ -77,7 +77,7 @@ class Channel(ChannelHooks, virtual.Channel):
         # Celery declares queues as it publishes, and counting their tasks would then be a wasted query. Those calls
         # come through kombu, which passes `nowait`. A health check usually calls this directly, or with `passive`.
         is_question = passive or "nowait" not in options
-        # The last value is the number of consumers.
+        # The last value counts consumers.
         return queue_declare_ok_t(queue, self.count_messages(queue) if is_question else 0, 0)
 
     def count_messages(self, queue: str) -> int:

@@ -1,6 +1,8 @@
-"""Marks a message that is being sent as sensitive, or as one whose caller has hidden its arguments.
+"""Marks an outgoing message whose arguments are secret.
 
-Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`.
+Celery shows arguments in logs and results through two headers, the *reprs*: `argsrepr` and `kwargsrepr`. A caller hides
+arguments by giving its own reprs. The message is then HIDDEN, and Orbit shows those instead of its payload. A SENSITIVE
+one, of a task with the option `sensitive`, is also masked in errors, and is erased later.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -19,15 +21,15 @@ from orbit_sdk.contrib.celery.options import is_sensitive
 from orbit_sdk.contrib.celery.project import find_task
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
-MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
+MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}
 _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
 
 
 def classified(app: Celery, message: Message) -> Message:
     """Return the message with its `Secrecy` property and safe reprs, or unchanged if nothing in it is secret.
 
-    The first message of a chain also contains the arguments of the later steps. So if any step is sensitive, that
-    message is too. A retry, or a replacement from `Task.replace()`, inherits the secrecy of the task that sends it.
+    A chain's first message contains the arguments of the later steps, so it is sensitive if any step is. A retry or a
+    replacement inherits the secrecy of the task that sends it.
     """
     body = _body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
     signature_arguments, later_steps = list(signatures_in(body[:2])), list(signatures_in(body[2:]))
@@ -37,7 +39,7 @@ def classified(app: Celery, message: Message) -> Message:
     tasks = (find_task(app, name) for name in task_names)
     if inherited_secrecy == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
         return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
-    # One of the arguments is itself a signature with hidden arguments, which Celery's reprs would show in full.
+    # Celery's reprs would show the hidden arguments of a signature that is itself an argument.
     if any(map(is_hiding, signature_arguments)):
         return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
     if _has_own_reprs(app, message, body):
@@ -45,13 +47,14 @@ def classified(app: Celery, message: Message) -> Message:
     # `self.retry()` drops the caller's reprs, so they are copied from the running request.
     if inherited_secrecy:
         return _marked(message, Secrecy.HIDDEN, {name: continued_request.get(name) for name in REPRS})
-    # A later task of the chain or chord hides its arguments. The reprs do not describe that task, so they can stay.
+    # The payload has a later step's hidden arguments, but the reprs do not show them.
     if any(map(is_hiding, later_steps)):
         return _marked(message, Secrecy.HIDDEN, {})
     return message
 
 
 def masking_errors_of(message: Message) -> AbstractContextManager[None]:
+    """Mask a sensitive message's arguments in any exception that leaves the block."""
     if message.secrecy != Secrecy.SENSITIVE:
         return nullcontext()
     body = _body_of(message)
@@ -74,12 +77,13 @@ def _body_of(message: Message) -> list[Any]:
 
 
 def _continued_request(message: Message) -> dict[str, Any]:
-    """Return the running task's request if the message is its retry or a part of its replacement, or else {}."""
+    """Return the running task's request if the message retries or replaces it, or else {}."""
     request = _running.get({})
     return request if message.continues(request) else {}
 
 
 def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:
+    """Whether the caller gave reprs, which then differ from those that Celery would write."""
     levels = app.conf.get("task_repr_maxlevels", 3)  # Older versions of Celery have no such setting.
     sizes = (app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize)
     return any(

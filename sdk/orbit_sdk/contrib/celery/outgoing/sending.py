@@ -127,7 +127,7 @@ def intercepted_by(defer: Callable[[Outgoing], bool]) -> AbstractContextManager[
 
 @contextmanager
 def batching_members() -> Iterator[None]:
-    """Write the members of the group that the block sends with a few statements, instead of a transaction for each."""
+    """Write the members of a group that the block sends together, instead of in a transaction each."""
     if outer := _usable_batch():
         outer.flush()
     batch = _GroupBatch()

@@ -1,6 +1,7 @@
 """Gives the Celery calls of a workflow their idempotency keys, and the same task ID in every attempt.
 
-A workflow's code runs again in each attempt, and must not send a task twice.
+A workflow's code runs again in each attempt, and must not send a task twice. So `next_key` derives a key from a call's
+name and arguments, and the number of equal calls before it. Celery's ID is derived from that key.
 """
 
 import uuid
@@ -23,8 +24,7 @@ from orbit_sdk.worker.running.event_loops import is_in_event_loop
 _TASK_ID_POSITION = 2  # among the arguments of `send_task` that follow `kwargs`
 # The ID and the key of the message that `send_task` is sending.
 _sending: ContextVar[tuple[str, str] | None] = ContextVar("orbit_celery_workflow_call", default=None)
-# The digest of the chain, group or chord that is being sent. It stands in for the arguments of the canvas's messages,
-# which contain values that differ in each attempt.
+# The digest of the canvas that is being sent. It stands in for its messages' arguments, which differ in each attempt.
 _canvas: ContextVar[str | None] = ContextVar("orbit_celery_workflow_canvas", default=None)
 
 
@@ -41,7 +41,7 @@ def key_of(message: Message) -> str | None:
     task_id, key = _sending.get() or (None, None)
     if task_id == message.id:
         return key
-    # The caller or a canvas has chosen the ID. Outside a canvas, it tells calls apart, as their arguments do.
+    # The caller or a canvas has chosen the ID. Outside a canvas, another ID makes another call.
     return workflow_calls.next_key(message.task_name, _canvas.get() or (message.id, message.body))
 
 
@@ -61,10 +61,7 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _sending_repeatably(apply_async: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a canvas the same ID in every attempt.
-
-    A chord's header keeps a random ID, because the result backend would reset or refuse a second counter for it.
-    """
+    """A chord's header keeps a random ID, because the result backend would reset or refuse a second counter for it."""
 
     @wraps(apply_async)
     def send(canvas: Signature, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:

@@ -84,7 +84,7 @@ def end(delivery: Delivery, conclusion: Conclusion) -> bool:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or conclusion.state is DeliveryState.SUCCESS)
     if conclusion.retry is not None:
         fields["retry"] = json.dumps({**conclusion.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
-    # OVERRULE replaces a result that is already stored, because Orbit's final state differs from it.
+    # OVERRULE replaces a stored result with Orbit's final state.
     transition = Transition.END if stages.allows(Transition.END, delivery) else Transition.OVERRULE
     return _update_row(transition, delivery, fields)
 
@@ -98,7 +98,6 @@ def reopen(delivery: Delivery, task_id: str) -> bool:
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
-    """Store the ID of its task, which the synchronizer has learned before any attempt."""
     return _make_transition(Transition.LINK, delivery, {"task_id": task_id})
 
 
@@ -135,8 +134,7 @@ def _make_transition(transition: Transition, delivery: Delivery, fields: Mapping
 def _update_row(transition: Transition, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     _check(transition, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
-    # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every
-    # synchronizer, and each would report the loss.
+    # ABANDON changes only `worker`. Unless that is compared too, every synchronizer would succeed and report the loss.
     if transition is Transition.ABANDON:
         as_read["worker"] = delivery.worker
     return statements.update(fields, where=as_read)

@@ -36,8 +36,8 @@ _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
 # when the canvas was sent (`Delivery.origin_at`).
 KEEP_SECONDS = 3 * 3600
-# With this many cancels, the synchronizer reads their messages from the outbox in one batch. That read is slow, because
-# the outbox has no index of task IDs.
+# From this many cancels on, the synchronizer reads their messages from the outbox instead of asking Orbit. For fewer,
+# that read, which has no index, is slower.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the synchronizer leaves a batch of unsent tasks to the relay
 
@@ -61,8 +61,7 @@ def _revoke_part(app: Celery, celery_ids: Collection[str], signal: int, alias: s
     )
     unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
     _cancel(unfinished, "revoked")
-    # Canceling a joined call may leave the shared task running, so no ending would alert the synchronizer. Such a call
-    # has a stored message.
+    # A canceled call that has joined a task may leave it running, so no ending would alert the synchronizer.
     may_have_joined = with_these_ids.filter(state=DeliveryState.WAITING, message__isnull=False).values_list(
         "pk", flat=True
     )
@@ -75,7 +74,7 @@ def _revoke_part(app: Celery, celery_ids: Collection[str], signal: int, alias: s
 
 
 def _record(digests: Collection[str], signal: int) -> None:
-    """If `signal` is 0, a recent revocation keeps its signal."""
+    """Insert or renew a `Revocation` for each ID's or stamp's digest. A `signal` of 0 keeps a recent signal."""
     now, features = time.time(), connections[entries.database()].features
     tenant = tenants.current_scope().tenant
     subjects: dict[str, str | None] = dict.fromkeys(digests)
@@ -179,24 +178,27 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         statements.change_many(unsent, partial(statements.update_many, is_urgent=True, check_at=check_at))
-        # This also keeps the unsent entries from being sent.
         entry_or_none = {target: entry_by_target.get(target) for target in part}
         controls.store_cancels(entry_or_none, payload, destination_of(orbit_backend().alias))
 
 
 def _target_of(delivery: Delivery, entry: controls.EntryState | None) -> str:
-    """Use the call's reference, to spare other calls that share the task, unless it leads to another task."""
+    """Return what to cancel: the call's reference, which spares other calls that share the task.
+
+    If the entry is gone or names another task, as after a replay, only the task's ID finds it.
+    """
     leads_to_task = entry is not None and entry.task_id == delivery.task_id
     return delivery.reference if leads_to_task or not delivery.task_id else delivery.task_id
 
 
 def is_relay_behind() -> bool:
+    """Whether more commands are due than fit into one request."""
     own = OutboxCommand.objects.using(entries.database()).filter(destination=destination_of(orbit_backend().alias))
     return own.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())[CANCELS_MAX:].exists()
 
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
-    """Return when the delivery was last purged, or revoked by its ID or by one of its message's `stamps`, or None."""
+    """Return when the delivery was last purged, or revoked by its ID or `stamps`, or None."""
     times = [stages.purged_at(delivery)]
     digests = _digests_of(stamps)
     if delivery.may_be_revoked:
@@ -208,11 +210,11 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
 
 
 def find(celery_id: object, tenant: str | None) -> Revocation | None:
-    """A revocation older than KEEP_SECONDS comes without its signal."""
+    """Return the ID's revocation, preferring one with a signal."""
     found = list(_revocations_of([reference_of(str(celery_id))], tenant))
     for revocation in found:
         if revocation.revoked_at < time.time() - KEEP_SECONDS:
-            revocation.signal = 0  # It was not meant for a later task with the same ID.
+            revocation.signal = 0  # An expired signal was not meant for a later task with the same ID.
     return max(found, key=lambda revocation: (bool(revocation.signal), revocation.revoked_at), default=None)
 
 

@@ -11,7 +11,7 @@ from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 
 
 class Stage(enum.Enum):
-    """This is finer than the `state` in a delivery's row."""
+    """This is finer than the row's `state`."""
 
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
     REQUEUED = enum.auto()  # A run has put the message back in its queue, so the next run is a redelivery.

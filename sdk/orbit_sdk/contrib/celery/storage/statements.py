@@ -56,7 +56,7 @@ def delete(references: Collection[str]) -> None:
 
 
 def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
-    """Start a delivery: set `fields` in the row that matches `where`, and return it or None.
+    """Set `fields` in the row that matches `where`, and return it or None.
 
     The same read sets `may_be_revoked`, which saves the attempt a query.
     """
@@ -102,7 +102,6 @@ def _plain(value: object) -> Any:
 
 
 def change_many(references: Collection[str], act: Action, *, only_waiting: bool = False) -> list[Delivery]:
-    """Call `act` with each locked part, and join the results."""
     return [delivery for part in change_parts(references, act, only_waiting=only_waiting) for delivery in part]
 
 
@@ -155,7 +154,7 @@ def _read(references: Collection[str], clauses: str) -> list[Delivery]:
 
 
 def _table() -> str:
-    """Return the table's name. On MySQL, force the primary key, so that no further rows are locked."""
+    """On MySQL, force the primary key, so that no further rows are locked."""
     if connections[entries.database()].vendor == "mysql":
         return f"{_TABLE} FORCE INDEX (PRIMARY)"
     return _TABLE

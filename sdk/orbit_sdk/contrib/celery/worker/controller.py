@@ -57,7 +57,7 @@ class Controller(CeleryWorker):
 
     Blueprint = Bootsteps  # Celery's constructor creates `self.blueprint`, the worker's bootsteps, from this class.
     app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
-    has_celery_defaults = False  # True under `celery worker`: where Orbit's worker differs, behave like Celery's.
+    has_celery_defaults = False  # True under `celery worker`, which imitates Celery where Orbit's worker differs.
     heartbeat_seconds = 5.0
 
     def __init__(self, app: Celery, **options: Any) -> None:
@@ -68,7 +68,7 @@ class Controller(CeleryWorker):
         self.shutdown = Shutdown()  # `program.py` replaces this default when a stop signal arrives.
         self._template: Template | None = None
         self._is_ready = False
-        self._announced: Shutdown | None = None  # the last shutdown for which `worker_shutting_down` was sent
+        self._announced: Shutdown | None = None  # the last one for which `worker_shutting_down` was sent
         all_tasks(app)
         internals.adopt_shared_tasks(app)
         internals.leave_connections_to_orbit()
@@ -82,6 +82,7 @@ class Controller(CeleryWorker):
 
     @property
     def has_children(self) -> bool:
+        """Under `celery worker`, this depends on `--pool`."""
         return True
 
     def install_platform_tweaks(self, worker: object) -> None:
@@ -89,10 +90,10 @@ class Controller(CeleryWorker):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Start the worker's bootsteps, the template and the timer, and stop them after the block.
+        """Start the bootsteps, the template and the timer for the life of the process, and stop them afterwards.
 
-        Forking the template is unsafe once there are threads. So enter this before Orbit starts one, as
-        `guard_connections` leads it to.
+        Forking the template is unsafe once there are threads. So enter this before Orbit starts any, and before
+        `guard_connections`, which brings a watchdog thread.
         """
         with ExitStack() as stack:
             self.on_start()
@@ -122,13 +123,13 @@ class Controller(CeleryWorker):
             stack.callback(self._template.close)
 
     def _stop(self) -> None:
-        """Follow Celery's order."""
         self.on_close()
         stop_method = "terminate" if self.shutdown.how == "Cold" else "stop"
         self.blueprint.stop(self, "close", stop_method)
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
+        """Inside `running`, surround the run of Orbit's worker: give it children, and list it for `ping()`."""
         if self.has_children:
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
@@ -176,6 +177,7 @@ class Controller(CeleryWorker):
                 raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
 
     def _send_signals(self, worker: ExtensibleWorker, draining: threading.Event, stopping: threading.Event) -> None:
+        """Send Celery's `worker_ready`, `heartbeat_sent` and `worker_shutting_down` when they are due."""
         heartbeat_at = 0.0
         while True:
             if not draining.is_set():
@@ -235,7 +237,7 @@ class ManagedController(Controller):
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
         """Children start on demand if each must load the project, or if no Celery task is expected."""
         served = {worker.credentials.queue_name(queue_id) for queue_id in worker.queue_ids}
-        # A worker that adopts queues also serves those that it discovers later, which may have Celery tasks.
+        # Unless the command line names its queues, a worker adopts further ones, which may have Celery tasks.
         expects_tasks = worker.adopts_queues or not served.isdisjoint(declared_queues(self.app))
         return worker.concurrency if expects_tasks and self._template is not None else 0
 

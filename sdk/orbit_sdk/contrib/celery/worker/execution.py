@@ -75,7 +75,7 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
         return _report(ctx, conclusion)
     _announce(request)
     run = Run(ctx, options, request, delivery)
-    # This task sends a chord's body, to which the revocations of the chord must apply.
+    # The chord's revocations must also apply to its body, which this task sends.
     sends_chord_body = task.name == CHORD_UNLOCK
     with sending.continuing(delivery) if sends_chord_body else nullcontext():
         conclusion = run.to_end()
@@ -83,7 +83,7 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
 
 
 def _start_delivery(task: Task, ctx: Context, payload: Any) -> Delivery:
-    """Give the payload's delivery to this attempt, unless it has ended. A replay reopens it first."""
+    """Give the payload's delivery to this attempt, unless it has ended."""
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
@@ -91,8 +91,8 @@ def _start_delivery(task: Task, ctx: Context, payload: Any) -> Delivery:
     if first_run is not None:
         return first_run
     with deliveries.locked(ctx, reference) as delivery:
-        # A replay is a new task in Orbit with the same message, so it finds a delivery that was used before. A delivery
-        # can have ended without learning a task's ID, for example if its outbox entry was refused.
+        # A replay is a new task with the same message, so it finds a used delivery. That may have ended without being
+        # linked, as when its outbox entry was refused.
         was_used = bool(delivery.task_id or delivery.has_ended)
         is_replay = was_used and delivery.task_id != ctx.task.task_id
         if is_replay:
@@ -130,7 +130,7 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
     due_at = _unreported_wait(ctx, request, delivery)
     if due_at is not None:
         deliveries.end(delivery, Conclusion(DeliveryState.WAITING, due_at=due_at))
-        # Orbit records this error with the attempt. A retry of `chord_unlock` is only a poll, so it gets none.
+        # Orbit records this error with the attempt, unless the retry is only a poll.
         cause = Fail("Retry", "an earlier attempt asked for a retry, and then lost its worker")
         raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
     ask_again_at = rate_limits.take_start(request.task)
@@ -239,7 +239,11 @@ def _with_tenant(request: Request, ctx: Context, payload: Any) -> Iterator[None]
 
 
 class Run(Trace):
-    """Calls the function with its time limits and Orbit's options, and stores its conclusion despite short outages."""
+    """Calls the function with its time limits and Orbit's options, and stores its conclusion despite short outages.
+
+    `Trace` runs Celery's tracer, and calls `_result_of` for the function, `_store_progress` and `_write`. It keeps the
+    messages of a retry or replacement in `_own` until the commit.
+    """
 
     def __init__(self, ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> None:
         super().__init__(request, delivery)
@@ -273,7 +277,7 @@ class Run(Trace):
             # A savepoint keeps a failure from breaking the task's transaction.
             with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():
                 store()
-        except Exception as error:  # Each result backend has its own errors.
+        except Exception as error:
             self._ctx.log.warning("storing the state %s for Celery failed: %r", state, error)
 
     def _result_of(self, function: Callable[[], object]) -> object:
@@ -308,7 +312,7 @@ class Run(Trace):
         def call() -> object:
             try:
                 value = function()
-            except Ignore:  # `replace()` ends with this, so the transaction must still commit.
+            except Ignore:  # `replace()` ends with this, and must still commit.
                 result = results.IGNORED
             else:
                 result = results.stored(self._request, value)
@@ -361,7 +365,7 @@ class Run(Trace):
                     return is_later_try and deliveries.has_ended_as(self._delivery, commit.conclusion)
             except CANNOT_BE_STORED:
                 raise  # The tracer fails the task with this error.
-            except Exception as error:  # Each result backend has its own errors.
+            except Exception as error:
                 self._ctx.log.warning("storing the outcome for Celery failed: %r", error)
                 release_connections()
         return False

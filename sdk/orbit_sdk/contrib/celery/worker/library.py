@@ -1,7 +1,7 @@
 """Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name.
 
-With some result backends, the task `chord_unlock`, the *poll*, retries itself until a chord's members have ended. A
-`--burst` worker exits when nothing is due, so it must wait for the poll's next run.
+The command enters `running` at its start, calls `register`, and enters `serving` while its worker runs. A `--burst`
+worker exits when nothing is due, so it first calls `catch_up` and `wait_for_polls`.
 """
 
 import logging
@@ -119,7 +119,7 @@ class CeleryTasks:
         Synchronizer(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
-        """Return the queues of due tasks that have had an attempt, such as rate-limited ones. They are not READY."""
+        """Return further queues to serve: those of due tasks that are not READY, such as rate-limited ones."""
         started_rows = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
         queue_ids = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
         for task_id in started_rows.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):

@@ -47,8 +47,8 @@ def outlives_lease(task: Task, ctx: Context) -> bool:
 
     The call's own flags count too, because a deploy may have changed the task's options since it was sent.
     """
-    # Once the lease is lost, Orbit may run a `repeatable` call again. It may also give the key of an `exclusive` call
-    # to another task, which must not run alongside it.
+    # After a lost lease, Orbit may run a `repeatable` call again, or give the key of an `exclusive` one, such as its
+    # resource key, to another task.
     return is_plain(task) and not (ctx.task.repeatable or ctx.task.exclusive)
 
 
@@ -132,8 +132,8 @@ def loss_report(
     options = submission_options(app.tasks[ctx.task.handler])
     may_repeat = has_safe_policy(options) or (options.atomic and options.retry is None)
     repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
-    # The killed child's last statement or request may still be running elsewhere, so the task waits as long as a lease.
-    # An `exclusive` task cannot wait, because that would free its key.
+    # The task can run again, but the killed child's last statement may still be running, so it waits as long as a
+    # lease. An `exclusive` task cannot wait, because that would free its key.
     if was_running and repeats_after_shutdown and not ctx.task.exclusive:
         _requeue(ctx)
         ctx.log.warning("%s; trying again in %d s", message, attempt.lease_seconds)
@@ -144,7 +144,7 @@ def loss_report(
         short_wait = postponed(ctx, message)
         return report_of_exception(short_wait, asked_to_stop=False, with_traceback=False)
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
-    # If the lease is already lost, the child's death is taken to be a consequence of that.
+    # After a lost lease, the child's death is only a consequence.
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)

@@ -57,7 +57,7 @@ class Presence:
 
     @property
     def is_listed(self) -> bool:
-        """Whether the latest heartbeat is recent enough for `ping()` to find this worker."""
+        """Whether `ping()` would find this worker."""
         return time.monotonic() - self._recorded_at < SILENCE_SECONDS_MAX
 
     def run(self, stopping: threading.Event) -> None:

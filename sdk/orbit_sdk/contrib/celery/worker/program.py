@@ -83,8 +83,7 @@ class Worker(Controller):
         self.log_file.connect()
         self.database_wait = DatabaseWait(app)
         with _exiting_on_errors(self.log_file):
-            # The checks load the project, which may query a database that is down. Celery has not written its pidfile
-            # yet.
+            # The checks load the project, which may query a database that is down. Celery has no pidfile yet.
             self.database_wait.retrying(partial(_run_checks, self.log_file), pidfile=options.get("pidfile"))
             super().__init__(app, hostname=hostname, **options)
             self.pool_name = _name_of(self.pool_cls)
@@ -173,7 +172,7 @@ class Worker(Controller):
 
 
 class _Service(orbit.Command):
-    """`manage.py orbit` with Celery's options, output and stop signals."""
+    """`manage.py orbit` with Celery's options, output and stop signals. Here, a *node* is Orbit's server."""
 
     reloads = False
 
@@ -351,7 +350,7 @@ class Stops:
         is_second_interrupt = number == signal.SIGINT and number in self._received
         is_first = not self.is_requested
         name = signal.Signals(number).name
-        # One request can arrive twice in quick succession, for example from a terminal and from a parent process.
+        # A request can arrive twice, as from a terminal and from a parent process.
         is_new_request = self._received.setdefault(number, DuplicateFilter()).admit()
         if not is_new_request:
             return

@@ -24,10 +24,10 @@ SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
 WAIT_SECONDS_MAX = 3600.0
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
 CLOCK_SKEW_SECONDS_MAX = 30.0  # how far the clock of the worker that stored `next_start` may be ahead
-# Each check makes Orbit reschedule waiting calls for the next 15 seconds. This pause is shorter, so that no start is
-# left unused.
+# A check of `shorten_waits` fills the starts of the next 15 seconds. This pause is shorter, so that none is left
+# unused.
 CHECK_SECONDS = 10.0
-# The pause after a check that has moved many calls, because more probably remain.
+# after a check that has moved many calls, because more probably remain
 CATCH_UP_SECONDS = 1.0
 ADVANCED_MANY = 100
 

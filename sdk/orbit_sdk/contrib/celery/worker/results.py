@@ -51,10 +51,7 @@ def stored(request: Request, value: object) -> Any:
 
 
 def restored(request: Request, result: Any) -> Any:
-    """Return the value that `stored` has converted.
-
-    Raises Ignore if the task's function did, and Fail if Orbit has only a note in place of the value.
-    """
+    """Reverse `stored`. Raises Ignore if the task's function did, and Fail for a note."""
     if result == IGNORED:
         raise Ignore()
     require_complete(result)

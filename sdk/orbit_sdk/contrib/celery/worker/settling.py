@@ -1,6 +1,8 @@
-"""Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision.
+"""Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or an operator's
+decision.
 
-Orbit's final state wins, and replaces any result that Celery already has.
+Orbit's final state wins, and replaces any result that Celery already has. `requests.revoke` and `requests.fail` end the
+delivery and tell Celery, unless the row has changed.
 
 Orbit may erase a sensitive task's payload before Celery has been told the outcome, so the delivery keeps a copy of the
 message until the task cannot run again.
@@ -53,7 +55,7 @@ _AGREEING = {
 _LEFT_TO_OTHERS = (
     DeliveryState.IGNORED,
     DeliveryState.MOVED,
-)  # The result belongs to the task's own code, or to another message.
+)  # Celery's result is left to the task's own code, or to its retry.
 _RECORDED = "The attempt recorded its outcome in the project's database."
 
 
@@ -74,10 +76,10 @@ class Settlement:
         self._delivery = delivery
 
     def run(self) -> NextCheck:
-        """Return when to check next. A sensitive message is kept only while its task can be resent or replayed."""
+        """Settle the delivery, and return when to check it next."""
         delivery = self._delivery
         next_check = self._compare()
-        # ROUTINE for a delivery that has ended means that its task is missing from Orbit, or has not ended there.
+        # For an ended delivery, ROUTINE means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
         if is_finished and has_secrets(delivery):
@@ -91,8 +93,7 @@ class Settlement:
             return self._settle_unsent(entry)
         # A restore can give the task a new ID, but its reference stays.
         task = self._find(delivery.task_id) or self._find(delivery.reference)
-        # If the task was replayed and the replay has been pruned, the reference finds the original task, whose old
-        # outcome must not be told to Celery.
+        # If the delivery's replay has been pruned, the reference finds the original, whose old outcome must not count.
         if task is None or task.replayed_as == delivery.task_id:
             is_old_orphan = time.time() > delivery.starts_at + ORPHAN_SECONDS
             return NextCheck.NEVER if is_old_orphan else NextCheck.ROUTINE
@@ -103,7 +104,7 @@ class Settlement:
             return NextCheck.NEVER
         if not delivery.task_id and not delivery.has_ended:
             is_linked = deliveries.link(delivery, task.task_id)
-            # The task may have ended just now, when its ending could not yet find the delivery by ID. So read it again.
+            # If the task has ended just now, its ending could not yet find the delivery. So read it again.
             return self._compare() if is_linked else NextCheck.SOON
         current_id = task.replayed_as or task.task_id
         if current_id != delivery.task_id:
@@ -113,7 +114,8 @@ class Settlement:
             self._resolve_unknown(task)
         if not task.ended:
             return NextCheck.ROUTINE
-        # After a restore of Orbit's database, the tasks that this ending sends may already have run.
+        # The tasks that this sends, such as a chain's next step, inherit the restore token, because they may have run
+        # too.
         with inheriting(restore_token_of(task)):
             return self._settle_ended(task)
 
@@ -130,7 +132,7 @@ class Settlement:
         return revocations.revoked_at(delivery, {}) is not None
 
     def run_canceled(self, task_id: str, request: Request) -> None:
-        """End a waiting delivery as REVOKED without asking Orbit. `synchronizer.py` knows its task to be canceled."""
+        """End a waiting delivery as REVOKED, if the caller knows that its task was canceled."""
         delivery = self._delivery
         is_linked = delivery.task_id == task_id
         if not is_linked and not delivery.task_id:
@@ -150,8 +152,7 @@ class Settlement:
     def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
         """End the delivery if its outbox entry was canceled or refused."""
         delivery = self._delivery
-        # The entry has yet to be sent, or its cancel is not final yet.
-        if entry.state == OutboxState.PENDING:
+        if entry.state == OutboxState.PENDING:  # A cancel is not final before its tombstone is sent.
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))
@@ -257,10 +258,10 @@ class _KnownSuccess(Trace):
             store()
 
     def _write(self, commit: Commit) -> bool:
-        """Write the commit, and keep any error for `tell` to raise, so that the synchronizer tries again later.
+        """Keep any error for `tell` to raise, so that the synchronizer tries again later.
 
-        The task has succeeded, so a FAILURE means that the tracer itself has failed, for example in sending a callback.
-        Only NOT_KEPT is written: Orbit does not have the result, and another try would not change that.
+        The task has succeeded, so a FAILURE means that the tracer has failed, as in sending a callback. The exception
+        is NOT_KEPT: the result was too large or not serializable, which another try would not change.
         """
         conclusion = commit.conclusion
         try:

@@ -52,7 +52,7 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.celery")
 IDLE_SECONDS = 1.0  # between two rounds, if the last one found no ending
-BUSY_SECONDS = 0.5  # the same if it found some, so that they gather into fewer requests
+BUSY_SECONDS = 0.5  # if it found some, so that they gather into fewer requests
 URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
@@ -109,8 +109,7 @@ class Synchronizer:
         ending_count = self._read_endings()
         has_more_checks = self._settle_due(stopping)
         is_behind = has_more_checks or bool(self._batches) or ending_count == ENDINGS_MAX
-        # While the relay delivers a mass cancel, new tasks wait in the outbox. This job then slows down, so that the
-        # relay finishes sooner.
+        # New tasks wait in the outbox behind a mass cancel. This job slows down, so that the relay finishes sooner.
         must_slow_down = bool(self._batches) and revocations.is_relay_behind()
         # A canceled task counts in its queue's length until its ending has been read. So the slow work of a batch waits
         # until no endings are left.
@@ -132,7 +131,8 @@ class Synchronizer:
         page = endings.watch(self._client, EndingKind.CELERY, skipped_handlers=self._foreign)
         if page:
             self._handle_endings(page)
-            # If a task has run although this code lacks it, its endings belong to another project or release.
+            # If a task has run although this code lacks it, its endings belong to another project or release, and stay
+            # unconfirmed.
             have_run = {ending.handler for ending in page if ending.state not in _MAY_NOT_HAVE_RUN}
             self._foreign += sorted(have_run.difference(self._app.tasks))[: HANDLERS_MAX - len(self._foreign)]
             endings.confirm(self._client, [ending for ending in page if ending.handler not in self._foreign])
@@ -177,9 +177,7 @@ class Synchronizer:
             waiting = []
             for delivery in locked:
                 canceled_id = entry_by_reference[delivery.reference].task_id
-                # The delivery's task ID is "" until an attempt begins. After a replay, it is the replay's ID, and the
-                # cancel does not concern the delivery. A delivery that was already told of this cancel needs nothing.
-                # Any other that the batch cannot take must get a check of its own.
+                # A delivery that has moved on to a replay, is running or has ended otherwise needs a check of its own.
                 is_same_task = delivery.task_id in ("", canceled_id)
                 if is_same_task and delivery.state == DeliveryState.WAITING and not delivery.has_ended:
                     waiting.append(delivery)

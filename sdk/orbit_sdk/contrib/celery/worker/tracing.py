@@ -140,8 +140,7 @@ class Trace(abc.ABC):
             deferred = self._own
         else:
             return False
-        # A message that calls the same task loses its unique key. The task that is now ending may still have that key,
-        # so Orbit would take the message for a duplicate, and it would never run.
+        # The ending task may still have its unique key, so Orbit would take a new call of it for a duplicate.
         if outgoing.task.handler == self._request.type:
             outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
         deferred.append(outgoing)
@@ -203,7 +202,7 @@ class Trace(abc.ABC):
     def _end_with_retry(self, retry: Any, store: Callable[[], object]) -> None:
         """Commit a retry. In the same queue it is a wait of the same task, so it starts only after this attempt."""
         sent_retry = self._last_retry()
-        # `chord_unlock` retries itself until its chord's members have ended. That is no failure to record.
+        # A poll's retry is no failure to record.
         is_chord_poll = self._request.type == CHORD_UNLOCK and retry.exc is None
         if not is_chord_poll:
             self.retry_of = _cause_of(retry)

@@ -1,4 +1,4 @@
-"""The admin pages of applications: add one, set its quotas, and pause or resume all of its queues."""
+"""The admin pages and actions of applications."""
 
 from typing import Any, Final
 

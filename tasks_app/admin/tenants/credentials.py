@@ -1,4 +1,4 @@
-"""The admin pages of credentials: create, rotate and revoke them."""
+"""The admin pages and actions of credentials."""
 
 import re
 from collections.abc import Callable, Collection

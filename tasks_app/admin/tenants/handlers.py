@@ -1,4 +1,4 @@
-"""The pages of task functions: their counts and run times, and the actions that pause and resume one."""
+"""The admin pages and actions of task functions, with their counts and run times."""
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -115,7 +115,6 @@ def table_context(request: HttpRequest) -> dict[str, object]:
     matches = [function for function in report.functions if search.casefold() in function.name.casefold()]
     if only_paused:
         matches = [function for function in matches if function.is_paused]
-    # Sorting is stable, so this order by name also breaks the ties of the second sort.
     matches.sort(key=lambda function: (function.name, function.handler_ref))
     if sort in COLUMNS:
         matches.sort(key=lambda function: COLUMNS[sort].value(function) or 0, reverse=True)

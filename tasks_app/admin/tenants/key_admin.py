@@ -1,4 +1,4 @@
-"""The admin pages of fairness keys, and the actions that change, pause and resume a key or lift its hold.
+"""The admin pages and actions of fairness keys.
 
 A key needs no declaration. It has a row only while it has its own settings, a hold, or starts that count against a
 start rate.
@@ -42,14 +42,14 @@ class PausedFilter(filters.OnlyFilter):
     condition = Q(paused=True)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        # A scan searches only part of the table, and could miss a paused key.
+        # Otherwise the list would filter only part of the table, and could miss a paused key.
         mark_indexed(request)
         return super().queryset(request, queryset)
 
 
 @admin.register(FairnessKey)
 class FairnessKeyAdmin(OrbitModelAdmin):
-    # A key has a page even without a row, so the `pk` of each shown key is overwritten with its `object_id`.
+    # A key has a page even without a row, so its `pk` is overwritten with an `object_id` of its queue and name.
 
     tenant_path = "queue__namespace_id"
     list_display = ("name", "shown_queue", "status", "weight", "concurrency_limit", "rate")
@@ -139,7 +139,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return str(_("Queue default")) if key.start_rate is None else start_rate_text(key.start_rate)
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> FairnessKey | None:
-        """Returns the key that an `object_id` names. If it has no row, this is an unsaved one with the defaults."""
+        """For a key without a row, returns an unsaved one with the defaults."""
         if (parsed := key_links.parse_object_id(object_id)) is None:
             return None
         queue_id, name = parsed

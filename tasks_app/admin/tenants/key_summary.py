@@ -63,7 +63,7 @@ def of_queue(queue: Queue, *, may_wait: bool = False) -> Summary:
 
 
 def of_key(queue: Queue, key: str, *, may_wait: bool = False) -> KeyRow | None:
-    """Counts the key's tasks. Returns None instead of counting a long backlog, unless the caller `may_wait`.
+    """Returns None instead of counting a long backlog, unless the caller `may_wait`.
 
     A key that floods its queue is usually among the busiest ones, whose counts are cached.
     """

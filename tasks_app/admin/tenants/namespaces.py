@@ -1,4 +1,4 @@
-"""The admin pages of namespaces: add one, and edit its limits."""
+"""The admin pages and actions of namespaces."""
 
 from typing import Any, Final
 

@@ -1,4 +1,4 @@
-"""The admin pages of queues: add a queue, edit its settings, pause, resume and delete it."""
+"""The admin pages and actions of queues."""
 
 from functools import partial
 from typing import Any, ClassVar, Final

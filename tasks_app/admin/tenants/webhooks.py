@@ -1,4 +1,4 @@
-"""Admin pages of webhooks: add, edit, test, pause and delete them, rotate their secrets, and see deliveries.
+"""The admin pages and actions of webhooks.
 
 A `Delivery` is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it.
 """

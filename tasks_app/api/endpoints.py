@@ -158,9 +158,7 @@ class Endpoint(APIView):
         read: Callable[[int, Any], tuple[Sequence[T], Any]],
         document: Callable[[T], Mapping[str, Any]],
     ) -> HttpResponse:
-        """Responds with one page of a list.
-
-        `read(limit, after)` returns the items and the next position. A position of None stands for either end of the
+        """`read(limit, after)` returns the items and the next position. A position of None stands for either end of the
         list.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
@@ -267,7 +265,7 @@ class AuthFailures:
         self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()  # address: (failures left, when)
 
     def count(self, address: str) -> int | None:
-        """Counts one failure, and returns the milliseconds to wait if the address is over its limit."""
+        """Returns the milliseconds to wait if the address is over its limit."""
         now, per_second = self._clock(), self._per_minute / 60
         with self._lock:
             left, counted_at = self._buckets.pop(address, (self._per_minute, now))

@@ -1,8 +1,8 @@
 """Signs the cursors of pages and of event feeds. Each has a position and a hash of its binding.
 
-A feed reader's `Place` is the position after which it continues, and a time `since` before which it skips events. If
-retention deletes an unread event from after the time `complete_from`, that is a *gap*, and the reader gets an error. A
-feed's cursor stores one of four values:
+A feed reader's `Place` is the position after which it continues, and a time `since` before which it skips events. The
+reader is owed every event from the time `complete_from` on. If retention deletes one that it has not read, that is a
+*gap*, and it gets an error. A feed's cursor stores one of four values:
 
 - a position, such as 42;
 - the text `position:since`, for a place that has a `since`;

@@ -1,4 +1,4 @@
-"""Turns domain objects into the JSON documents of the API, with one function for each kind of object.
+"""Turns domain objects into the JSON documents of the API.
 
 The `visible_` functions include only what the calling credential may see. Payloads, results and errors need the
 permission to read, even in the response to a cancel. A task in the queue scope may have a parent or a plan outside it,
@@ -77,7 +77,7 @@ def receipt_document(receipt: Receipt) -> Document:
 
 
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
-    """Serializes the results of a batch, with a count per status, because a 200 does not mean that all succeeded."""
+    """Includes a count per status, because a 200 does not mean that all items succeeded."""
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
         item: Document = {"index": index, member: name, "status": result.verdict.value}
@@ -178,7 +178,7 @@ def statistics_document(stats: QueueStatistics, head: Waiting | None) -> Documen
 def visible_task(
     principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False
 ) -> Document:
-    """Returns the document of a whole task. A hidden payload is null, because the schema requires that member."""
+    """A hidden payload is null, because the schema requires that member."""
     (view,) = visible_tasks(principal, [view])
     if view.is_sensitive and not reveal:
         view = replace(view, payload=None)
@@ -189,7 +189,7 @@ def visible_task(
 
 
 def visible_tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
-    """Hides the IDs of parents and plans outside the scope. A replay and its source are always in the same queue."""
+    """A replay's link needs no check, because its original is in the same queue."""
     if principal.queue_scope is None:
         return views
     parents = _tasks_in_scope(principal, {view.parent_task_id for view in views if view.parent_task_id})
@@ -207,7 +207,6 @@ def visible_tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[T
 
 
 def visible_waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None:
-    """Hides the IDs outside the scope in a task's reason for waiting."""
     if wait_reason is None or principal.queue_scope is None:
         return wait_reason
     detail = dict(wait_reason.detail)

@@ -1,8 +1,8 @@
 """Views of `/v1/plans`.
 
-A source's workers regularly send the plans that it declares, in a *sync*. Plans that were set at run time take their
-options from their task's code, which only a worker can evaluate. So a sync's response lists some (`to_refresh`), and
-the next sync brings their options (`refreshes`).
+A source's workers regularly send the plans that it declares, in a *sync*. A plan that was set at run time, under a name
+`HANDLER:…`, *follows* that task's code: it takes the task's name, queue and options. Only a worker can evaluate the
+options, so a sync's response lists some plans (`to_refresh`), and the next sync brings their options (`refreshes`).
 """
 
 from dataclasses import asdict
@@ -112,7 +112,7 @@ class PlanSyncRequest(Message):
     source: Name  # the program, whose name stays the same across deploys
     worker_id: Id
     plans: Annotated[list[DeclaredPlan], count(0, syncing.PLANS_MAX)]
-    # Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.
+    # The program's tasks, for the plans that follow them.
     tasks: Annotated[tuple[SyncedTask, ...], count(0, syncing.TASKS_MAX)] = ()
     # It changes with the options in the code. The newest worker that sends it gets `to_refresh`.
     options_digest: Omittable[str] = None

@@ -37,7 +37,7 @@ from tasks_app.runtime import readiness
 
 @safe_only
 def live(request: HttpRequest) -> HttpResponse:
-    """Liveness probe. It never queries the database: restarting a node does not help when the database hangs."""
+    """Never queries the database: restarting a node does not help when the database hangs."""
     return JsonResponse({"status": "ok"}, headers={"Cache-Control": "no-store"})
 
 

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class AlterColumnComments(Operation):
-    """Sets `db_comment`s. `comments` maps lowercase model names to field names and their comments.
+    """`comments` maps lowercase model names to field names and their comments.
 
     Only PostgreSQL can change a comment by itself, so only its tables get the new text. Nothing depends on a comment,
     so a locked table keeps its comments instead of holding up the upgrade.

@@ -103,7 +103,7 @@ class ConnectionPool:
         return loan
 
     def release(self, loan: Loan, session: Session | None) -> None:
-        """Ends the loan. `session` is None if its connection was closed."""
+        """`session` is None if the connection was closed."""
         with self._lock:
             if session is not None:
                 self._idle.append(session)
@@ -141,7 +141,7 @@ class ConnectionPool:
             self._is_shrunken = False
 
     def _lend(self) -> None:
-        """Grants waiting loans. The caller holds the lock."""
+        """The caller holds the lock."""
         if self._renewal_loan is None and self._may_lend():
             self._renewal_loan = next((loan for loan in self._waiting if loan.may_use_renewal_connection), None)
             if self._renewal_loan is not None:

@@ -161,7 +161,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         if session is not None:
             for name, value in session.attributes.items():
                 setattr(self, name, value)
-            if self._must_reconnect:  # This thread's last connection may have broken, and so may this one.
+            if self._must_reconnect:
                 self.close()
 
     def _detach(self) -> Session | None:

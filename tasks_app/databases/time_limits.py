@@ -9,8 +9,8 @@ import socket
 import sys
 from typing import Final
 
-ROW_LOCK_SECONDS: Final = 5  # for each row lock
-SQLITE_LOCK_SECONDS: Final = 20  # for the write lock
+ROW_LOCK_SECONDS: Final = 5
+SQLITE_LOCK_SECONDS: Final = 20
 
 NEXT_STATEMENT_SECONDS: Final = 10  # how long the server waits for a client that holds locks, before rolling back
 RESPONSE_TIMEOUT_SECONDS: Final = 12  # how long a client waits for each response, before dropping the connection

@@ -176,7 +176,7 @@ class Tx:
             self.execute(*insert_statement(table, columns, rows))
 
     def after_commit(self, action: Callable[[], None]) -> None:
-        """Runs `action` after the commit. A rollback or a retry discards it."""
+        """A rollback or a retry discards `action`."""
         self._after_commit.append(action)
 
     def set_rollback(self) -> None:
@@ -212,7 +212,7 @@ def seconds_left() -> float:
 def run_transaction[T](
     fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None, within_seconds: float = TRANSACTION_SECONDS_MAX
 ) -> T:
-    """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
+    """Returns what `fn` returned, once its transaction is committed.
 
     If the outcome of COMMIT is unknown, the result of `on_unknown` is returned instead. It must find out whether the
     commit took effect, in a transaction of its own and with a locking read, which waits for the lost one to end.

@@ -1,4 +1,4 @@
-"""Checks and maintains a MariaDB or MySQL database: its version, settings, statistics and storage engines.
+"""Checks and maintains a MariaDB or MySQL database.
 
 InnoDB samples a growing table again by itself, but the planner keeps the figures from when the table was last opened.
 On a new installation those describe an empty table, and without `refresh_statistics` some queries would scan every row.

@@ -266,7 +266,7 @@ class CursorWrapper:
         self._connection = connection
 
     def execute(self, query: str, args: Parameters = None) -> None:
-        """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
+        """Retries a plain read outside a transaction if its connection was lost."""
         query, args = with_plain_values(query, args)
         args = _searchable(query, args)
         try:
@@ -296,7 +296,7 @@ class CursorWrapper:
             self._execute(query, args)
 
     def nextset(self) -> bool | None:
-        """Advances to the result of the packet's next statement. psycopg2 keeps only the last result."""
+        """psycopg2 keeps only a packet's last result."""
         return None if IS_PSYCOPG2 else self.cursor.nextset()
 
     def fetchall(self) -> list[tuple[Any, ...]]:

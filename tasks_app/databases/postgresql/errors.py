@@ -60,7 +60,6 @@ def sqlstate(error: BaseException) -> str | None:
 
 
 def ends_connection(state: str | None) -> bool:
-    """Whether only a new connection, which may reach another server, can recover."""
     return state is not None and (state in WRITES_REFUSED_STATES or state.startswith(_DISCONNECTED_STATES))
 
 

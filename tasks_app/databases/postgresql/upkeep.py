@@ -35,8 +35,7 @@ from tasks_app.databases.upkeep import first_row
 from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_SECOND
 
-# Selects the total bytes, and the outbox's part of them. The outbox is in one of the Django project's schemas, but
-# reading its size needs no privilege.
+# The outbox is in one of the Django project's schemas, but reading its size needs no privilege.
 _SIZE: Final = """
     SELECT SUM(pg_total_relation_size(oid))::bigint,
         (SUM(pg_total_relation_size(oid)) FILTER (WHERE relname ~ '^orbit_outbox_'))::bigint
@@ -170,7 +169,7 @@ def migration_lock(connection: BaseDatabaseWrapper, waiting: Callable[[], None])
                     break
                 holder.rollback()  # Behind a pooler, the process that migrates may need this server connection.
                 time.sleep(POLL_SECONDS)
-            # The holder idles in its transaction while the other connection migrates.
+            # This connection idles in its transaction while the other one migrates.
             cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         yield
 

@@ -10,4 +10,7 @@ Each feature's docstring lists the entry points that the core uses, and `.import
 
 - A *budget* is the number of starts that a rate limit still allows.
 - The *recovery* follows the restore of a backup, and *marks* each task that may have run since with `restored_at`.
+  It also raises the task's fencing token to that time.
+- A *starter* is a worker session for which tasks are started.
+- `Grants` are the limits and credentials that a transaction has read already, for its claim to reuse.
 """

@@ -29,9 +29,9 @@ class Cycle(NamedTuple):
 
 
 def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cycle:
-    """Commits the items and claims. `request.limit` includes the slots that finishes free.
+    """`request.limit` includes the slots that the finishes free.
 
-    If starts fail together with other items, the caller retries each kind separately.
+    If starts fail together with other items, this raises, and the caller retries each kind separately.
     """
     if request is None and not _mixes_starts_with_others(items):
         return Cycle(attempts.move(items, wait=False), None)

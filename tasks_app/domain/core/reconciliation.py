@@ -44,7 +44,7 @@ class Source(Enum):
 class Verdict:
     """`result` is JSON text, and `error` is (code, message, details as JSON text).
 
-    With CONTINUE, `step` names the open step that completed, and `result` is that step's.
+    With CONTINUE, `result` is that of the open `step`.
     """
 
     decision: Decision

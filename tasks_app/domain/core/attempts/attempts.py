@@ -4,8 +4,8 @@ Each operation is one transaction, is safe to repeat, and returns one result per
 and fencing token in the locked row, so a worker that has lost its lease is refused however late its message arrives.
 With `wait=False`, an item whose task is locked is answered LOCKED.
 
-A release returns a task to its queue. If a claim has started the task, but its code never ran (`ref.unsent`), the start
-is undone.
+A release returns a task to its queue. A claim can start tasks itself: those that are safe to repeat, and others if
+`ref.may_be_unsafe`. If the code of such a task never ran (`ref.unsent`), its release undoes the start.
 """
 
 from collections.abc import Iterator, Sequence
@@ -63,7 +63,7 @@ def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Q
 
 
 def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:
-    """Moves the items in the caller's transaction, which ends with `flush_and_spend`.
+    """Like `move`, in the caller's transaction, which ends with `flush_and_spend`.
 
     Starts come last, so that they can use the freed permits, and so that no task changes its state twice.
     """

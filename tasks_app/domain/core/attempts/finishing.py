@@ -1,15 +1,15 @@
 """Ends an attempt, when its worker reports an outcome or its lease expires.
 
-A `Ruling` has the next states of the attempt and the task.
+A `Ruling` has the next states of the attempt and the task. It may have an error code of Orbit's own, which the task can
+store in place of the worker's error. For example, a task that times out stores the worker's exception if it is retried,
+and ATTEMPT_TIMEOUT if it fails.
 
-A task stores the worker's error or Orbit's own. For example, a task that times out stores the worker's exception if it
-is retried, and ATTEMPT_TIMEOUT if it fails.
+A *shutdown report* says that a drain has ended an attempt. A statement or request that the attempt had sent may still
+be running elsewhere, so the task stays RUNNING and keeps its keys for one more lease. The report is stored meanwhile
+(`has_stopped`), and applied when that lease expires.
 
-The report that a worker's shutdown has ended an attempt is held back until one more lease has passed. A statement or
-request that the attempt had sent may still be running elsewhere, so the task stays RUNNING and keeps its keys.
-
-A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here, but the
-first of its kind is stored, so that operators can see what happened.
+A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here, but an
+attempt's first is stored, so that operators can see what happened.
 """
 
 import json
@@ -136,9 +136,10 @@ def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarati
 def _decide_ruling(
     tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
 ) -> Ruling:
-    """Returns how the attempt ends, and may open an inquiry. An expired lease has no `item`.
+    """Returns how the attempt ends. An expired lease has no `item`.
 
-    Reading the worker's declaration takes a query, so a first decision is made without it.
+    If the attempt's effect is in doubt, the worker's declaration matters, and may open an inquiry. Reading it takes a
+    query, so a first decision is made without it.
     """
     assert row.attempt_id is not None
     report = Report.LEASE_ENDED if item is None else item.outcome
@@ -173,7 +174,7 @@ def _decide_ruling(
 
 
 def _may_have_waited(row: TaskRow) -> bool:
-    """Attempts that ended in a wait use up no retry. This check usually saves the query that counts them."""
+    """Attempts that ended in a wait use up no retry. If all earlier ones were lost, no query need count the waits."""
     earlier_attempts = row.attempts - 1
     return earlier_attempts > row.losses
 
@@ -181,7 +182,7 @@ def _may_have_waited(row: TaskRow) -> bool:
 def _is_effect_in_doubt(row: TaskRow, report: Report, ruling: Ruling) -> bool:
     """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
     if ruling.retry_at is not None:
-        # Only under ON_REQUEST has the task itself asked for the retry, knowing that its attempt had no effect.
+        # With `retry_on_request`, the task itself asks for a retry, knowing that its attempt had no effect.
         return not row.retry_on_request
     return ruling.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
 

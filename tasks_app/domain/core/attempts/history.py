@@ -1,7 +1,7 @@
 """Reads recorded attempts, with the errors and late reports that workers sent for them.
 
-An *uncounted* attempt uses up no retry, and adds one to its task's `max_attempts`. It is one that ends in a wait, or
-that records a step before its worker's orderly stop ends it. The limit on steps bounds the number of the latter.
+An uncounted attempt adds one to its task's `max_attempts`. It is one that ends in a wait, or that records a step before
+its worker's orderly stop ends it. The limit on steps bounds the number of the latter.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt who
 
 
 def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
-    """Returns the latest percentage and message. The caller checks the scope."""
+    """The caller checks the scope."""
     reported = Attempt.objects.filter(task_id=task_id, progress_percent__isnull=False)
     return reported.order_by("-number").values_list("progress_percent", "progress_message").first()
 

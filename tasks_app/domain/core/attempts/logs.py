@@ -54,7 +54,7 @@ def joined(before: Lines, more: Lines) -> Lines:
         return Lines(before.attempt_id, whole.decode(), dropped)
     # Cut at the next line break. If a single line is too long, keep its end.
     start = whole.find(b"\n", len(whole) - LOG_BYTES_MAX - 1) + 1
-    if start in (0, len(whole)):  # There is no line break, or only the one at the very end.
+    if start in (0, len(whole)):  # no line break before the end
         start = len(whole) - LOG_BYTES_MAX
     dropped += max(1, whole.count(b"\n", 0, start))
     return Lines(before.attempt_id, whole[start:].decode(errors="ignore"), dropped)

@@ -31,8 +31,6 @@ from tasks_app.states import Action, EventType, TaskState
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """The limits and credentials that a transaction has read, for its claim to reuse."""
-
     queues: Mapping[str, QueueLimits] = field(default_factory=dict)
     consumers: Mapping[str, Principal | None] = field(default_factory=dict)  # by credential; None if it may not consume
 
@@ -55,7 +53,8 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads limits and credentials in the same round trip.
 
-    `claim_queries` are the query for a claim's limits, and then its reads of the index.
+    A claim in this transaction adds `claim_queries`: the query for its limits, and then its reads of the index, whose
+    results become `claim_rows`.
     """
     if not items:
         return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
@@ -132,6 +131,7 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         return Result(ref.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
+        # The task may have run before a restore, and its reconcile function must check that first.
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)
@@ -167,7 +167,7 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
 
 
 def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
-    """Returns the end of the worker's time."""
+    """Returns when the worker must stop unless it renews the lease."""
     now_us, number = ledger.tx.now_us, row.attempts + 1
     row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
     lease_until = lease_end(row, now_us)
@@ -191,7 +191,7 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
 
 def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
-    """Raises BudgetConflict or KeyLimit after a lost race."""
+    """Writes the changes, and spends the budgets. Raises BudgetConflict or KeyLimit after a lost race."""
     queues_to_spend_from = batch.limits.queues_to_spend_from
     if queues_to_spend_from and ledger.changed_queues:
         # Queues must be locked before applications, but the last flush locks applications before `spend` updates

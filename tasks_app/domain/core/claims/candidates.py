@@ -28,7 +28,8 @@ _CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)
 class FirstRead(NamedTuple):
     """A claim's first query of the index. It needs no limits, so it shares the round trip that reads them.
 
-    With a few seeks, it selects their first tasks. With many, it selects the seeks that have tasks.
+    With a few seeks, it selects their first tasks. With many, it selects the seeks that have tasks. `results` is None
+    until it is sent.
     """
 
     spares: int

@@ -22,7 +22,8 @@ class Limits:
     has_start_rate: bool = False
     has_max_running: bool = False
     is_scarce: bool = False
-    scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key)
+    scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, fairness key)
+    # A fairness key with waiting tasks is paused or at a limit.
     has_blocked_keys: bool = False
 
     @property
@@ -34,6 +35,7 @@ class Limits:
         return self.has_max_running or self.has_start_rate or self.has_fairness_limits
 
     def is_limited(self, task: TaskRow) -> bool:
+        """Whether the task would keep another worker from a scarce start while it waits in the reserve."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
 
 
@@ -45,14 +47,12 @@ class Contention:
 
 @dataclass(slots=True)
 class Fairness:
-    """Keeps a slow key from filling the reserve: once it occupies a slot, it gets another task only for a free slot."""
-
     queues: set[str] = field(default_factory=set)  # those that have tasks with fairness keys
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that occupy a slot
     needs_free_slot: bool = False
-    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks precede that one and may be taken
+    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks precede the slow key's
 
     def lacks_free_slot(self, task: TaskRow) -> bool:
         key = (task.queue_id, task.fairness_key)
@@ -66,7 +66,7 @@ class Fairness:
 
 @dataclass(slots=True)
 class Capacity:
-    """How many more tasks a claim may take. A queue is *open* while it has capacity."""
+    """A queue is *open* while it has capacity."""
 
     remaining: int = 0
     urgent_left: int = 0
@@ -99,7 +99,7 @@ class Capacity:
 
 
 def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, QueueLimits]) -> Capacity:
-    """Returns the capacity of the requested queues, including this transaction's unwritten changes."""
+    """Includes this transaction's unwritten changes."""
     tx = ledger.tx
     rows = [_after_changes(ledger, limits) for limits in queues.values()]
     if not rows:

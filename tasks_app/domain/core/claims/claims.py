@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 _ROUNDS_MAX = 64  # per transaction
-# A reservation's time runs from the start of its claim, so no further round begins after this share of it.
+# A reservation's time runs from the start of its claim, so no further round begins after this fraction of it.
 _RESERVATION_SHARE_MAX = 0.1
 _TRANSACTIONS_MAX = 4  # if it keeps losing the race for the last permit
 
@@ -57,7 +57,10 @@ def claim(request: ClaimRequest, *, within_seconds: float = TRANSACTION_SECONDS_
 def claim_alongside(
     ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None = None
 ) -> ClaimOutcome:
-    """Claims in a transaction that has other work. The caller flushes, then calls `confirm` and `committed`."""
+    """Claims in a transaction that has other work. `first` is an index read that it has already made.
+
+    The caller flushes, calls `confirm` before the commit, and calls `committed` after it.
+    """
     return _claim_in(ledger, request, grants, first, wait_for_resource_keys=False)
 
 
@@ -72,6 +75,7 @@ def _claim_in(
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
     selection.limit_to_share(candidates)
     for round_number in range(_ROUNDS_MAX):
+        # Without an offer, a claim gets two rounds, however slow they are.
         may_stop_early = bool(selection.offers) or round_number > 1
         if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True
@@ -83,6 +87,7 @@ def _claim_in(
         round_result = selection.take(candidates)
         if selection.is_complete_after(round_result):
             break
+    # The next claim reads spares according to how many tasks this one had to pass.
     lookahead.remember(request, len(capacity.contention.passed))
     return selection.outcome()
 
@@ -126,6 +131,7 @@ def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
 
 
 def committed(outcome: ClaimOutcome) -> None:
+    """Records the metrics of a committed claim."""
     result = "claimed" if outcome.offers else (outcome.reason or EmptyReason.NO_WORK).value
     telemetry.CLAIMS.labels(result=result).inc()
     telemetry.CLAIMED.inc(len(outcome.offers))
@@ -139,6 +145,8 @@ class Taken(Enum):
 
 
 class Selection:
+    """The state of one claim across its rounds."""
+
     def __init__(
         self,
         ledger: Ledger,
@@ -175,9 +183,9 @@ class Selection:
             self._left_to_others = True
 
     def postpone_for_crash_isolation(self) -> bool:
-        """Postpones the next tasks that must not share this worker with another suspect of a crash.
+        """Postpones the next tasks that crash isolation keeps from this worker, and returns whether there were any.
 
-        Hundreds may follow the first, and would otherwise need a round each. Returns whether there were any.
+        Hundreds may follow the first, and would otherwise need a round each.
         """
         if not self._isolation.postponed_any:
             return False
@@ -185,7 +193,7 @@ class Selection:
         refused = self._isolation.refuse_leading(ahead)
         if refused:
             self._tried.update(candidate.task_id for candidate in refused)
-            # `_assign` postpones these tasks, and offers none.
+            # Postponing needs the locks. `_assign` does it for each task that it refuses, and offers none.
             self._assign(self._lock([lookahead.Line(refused, len(refused))]))
         return bool(refused)
 
@@ -211,7 +219,8 @@ class Selection:
         fairness, passed = self._capacity.fairness, self._capacity.contention.passed
         if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
             return True
-        # If the choice stopped before a slow key's task, another round would stop there too.
+        # If the choice stopped before a slow key's task, another round would stop there too. The claim has got that far
+        # if it took all that it chose, or if spares filled the free slots.
         has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
         return fairness.needs_free_slot and has_reached_slow_key
 

@@ -1,7 +1,6 @@
 """Keeps a task that kills its worker from making the tasks that ran beside it fail too.
 
-Nobody knows which task caused a worker's death, so every task with `losses` (expired leases) is a suspect. Two suspects
-never share a session if another loss would fail either of them.
+Nobody knows which task caused a worker's death, so every task with `losses` (expired leases) is a suspect.
 """
 
 import random

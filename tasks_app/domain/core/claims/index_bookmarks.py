@@ -73,7 +73,7 @@ class IndexBookmarks:
         """Reads all bookmarks afresh, and wakes the workers of queues in which claims have been missing a task."""
         with self._lock:
             self._placed = []
-            # The scan sees these tasks.
+            # The scan will see these tasks, so their announcements can be dropped afterwards.
             announced_before_scan = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
         with reading() as tx:
             rows = tx.rows(_first_rows_sql(tx))
@@ -107,7 +107,7 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
 
 
 def _first_rows_sql(tx: Tx) -> str:
-    """Selects the first row of each queue, lane, handler and tier, passing a dead row at most once."""
+    """Selects the first row of each queue, lane, handler and tier, reading a dead row at most once."""
     next_group = (
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         " WHERE queue_id = f.queue_id AND state = 'READY'{} ORDER BY lane, handler_ref, tier, dispatch_at LIMIT 1"

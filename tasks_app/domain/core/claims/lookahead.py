@@ -17,8 +17,6 @@ _spares: dict[str, int] = {}  # by the lowest of a claim's queue ids; a wrong nu
 
 
 class Line(NamedTuple):
-    """Tasks in order of preference. The claim locks the first `wanted` of them that are free."""
-
     candidates: Sequence[Candidate]
     wanted: int
 

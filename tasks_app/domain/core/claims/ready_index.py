@@ -94,8 +94,9 @@ def _ready_tasks_sql(tx: Tx) -> str:
 def rows_query(
     tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int, *, keyless: bool = False
 ) -> Query:
-    """Selects the first `wanted + tried` rows of each queue, or more. `keyless` selects only tasks without a fairness
-    key.
+    """Selects at least the first `wanted` rows of each queue, and `tried` extra rows for tried tasks and spares.
+
+    `keyless` selects only tasks without a fairness key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
@@ -150,7 +151,7 @@ def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[i
 def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
     """Returns a condition and a limit for each read of a seek.
 
-    If only a few urgent tasks may be claimed, the others must not fill the read and hide normal work.
+    If only a few urgent tasks may be claimed, they are read separately, so that the excess does not hide normal tasks.
     """
     reads = [("", wanted)]
     if urgent_left < wanted:

@@ -29,7 +29,7 @@ from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 class LockedCandidates(NamedTuple):
     unassigned: list[Offer]  # in the order in which the tasks were chosen
-    consumer: Principal | None  # the starter's, if it may consume tasks
+    consumer: Principal | None  # None unless there is a starter whose credential may run tasks
     passed: list[str]
 
 
@@ -54,8 +54,8 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
         for task_id in task_ids:
             if task_id in offers:
                 locked.unassigned.append(offers.pop(task_id))
-            # A statement stops once it has `count` rows. So it has tried this task, and failed to lock it, if it
-            # locked a later task or found too few.
+            # A statement stops once it has `count` rows. So it has failed to lock this task if it locked a later one or
+            # found too few.
             elif offers or len(rows) < count:
                 locked.passed.append(task_id)
     return locked
@@ -121,6 +121,7 @@ def assign_tasks(
 
 
 def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]:
+    """Returns the tasks whose lost attempt, or a task with the same debounce or unique key, may still run."""
     tasks = [offer.task for offer in offers if not offer.task.is_past_deadline(ledger.tx.now_us)]
     return late_attempts.waiting_for_earlier_run(ledger.tx, tasks) | earlier_runs.must_wait(ledger, tasks)
 
@@ -129,7 +130,7 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
     if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if request.starter.reconciles(task.handler_ref):
-        return False  # If the offer were lost, the task would become UNKNOWN, even if it has retries.
+        return False  # If the offer were lost, a task with a reconcile function would become UNKNOWN.
     if capacity.limits.has_start_rate or task.steps:
         return False  # Only a separate `start` counts against rate limits and sends recorded steps.
     if task.retry_mode != RetryMode.SAFE:

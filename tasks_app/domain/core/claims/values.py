@@ -21,10 +21,10 @@ class EmptyReason(Enum):
 
 
 class Candidate(NamedTuple):
-    """A claimable task as the index shows it. Candidates sort in the order in which they are claimed."""
+    """Candidates sort in the order in which they are claimed."""
 
     tier: int
-    position: int  # `dispatch_at`, or with fairness keys its place in their turns
+    position: int  # `dispatch_at`, or its place in the turns that fairness keys take
     available_at: int
     task_id: str
     queue_id: str
@@ -54,7 +54,7 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 
 @dataclass(frozen=True, slots=True)
 class UnsafeStarts:
-    """Lets one claim start up to `limit` tasks that are not safe to repeat.
+    """Lets one claim make up to `limit` unsafe starts.
 
     `tasks` also has those of a transaction that was rolled back or never answered. The caller must release what the
     claim does not offer, because an expired lease would make it UNKNOWN.
@@ -64,7 +64,8 @@ class UnsafeStarts:
     tasks: list[TaskRow] = field(default_factory=list)
 
     def admit(self, task: TaskRow) -> bool:
-        task_ids = {task.task_id, *(admitted.task_id for admitted in self.tasks)}  # A retry admits its tasks again.
+        # A retried transaction repeats its tasks.
+        task_ids = {task.task_id, *(admitted.task_id for admitted in self.tasks)}
         if len(task_ids) > self.limit:
             return False
         self.tasks.append(task)
@@ -75,8 +76,9 @@ class UnsafeStarts:
 class ClaimRequest:
     """A session's request for up to `limit` tasks, of one queue (AGED) or of all its queues (STRICT).
 
-    `starter` is set if the claim may start tasks, and `starts_ahead` if they may still have to wait for a slot. The
-    first `free_slots` tasks can run at once. `slow_keys` has (queue, fairness key) pairs.
+    At most `urgent_limit` may be urgent, so that slots stay free for the others. `starter` is set if the claim may
+    start tasks, and `starts_ahead` if they may still have to wait for a slot. The first `free_slots` tasks can run at
+    once. `slow_keys` has (queue, fairness key) pairs. A *speculative* claim expects no work.
     """
 
     claimant: Claimant
@@ -110,7 +112,7 @@ class Offer:
     traceparent: str | None
     parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
     is_limited: bool = False  # it takes a scarce permit, which another worker may be waiting for
-    suits_unsafe_start: bool = False  # the claim has started it as one of its `unsafe_starts`, or would have with room
+    suits_unsafe_start: bool = False  # it is an unsafe start, or would be but for `UnsafeStarts.limit`
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +121,7 @@ class ClaimOutcome:
     reason: EmptyReason | None = None  # ignore it if there are offers
     retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
     may_have_more: bool = False
-    needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
+    needs_free_slot: bool = False
     left_to_others: bool = False
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
     has_start_rate: bool = False

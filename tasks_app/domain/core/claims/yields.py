@@ -25,7 +25,7 @@ from tasks_app.states import EventType, Lane, TaskState
 def yield_reservations(
     request: ClaimRequest, reservations: Sequence[AttemptRef], *, free_urgent_slots: int | None
 ) -> list[AttemptRef]:
-    """Releases and returns the reservations that yield. `reservations` are in claim order."""
+    """Returns those that yield. `reservations` are in claim order."""
     if not reservations:
         return []
     yielded = run_transaction(lambda tx: _yield_in(tx, request, reservations, free_urgent_slots))
@@ -82,10 +82,9 @@ def choose(
 ) -> list[TaskRow]:
     """Chooses one reservation for each waiting task whose priority is at least `min_delta` higher.
 
-    The most urgent task replaces the lowest priority, and among equals the newest claim. Once `free_urgent_slots` is 0,
-    an urgent task can only replace another urgent task.
+    The most urgent task replaces the lowest priority, and among equals the newest claim. If the worker keeps slots for
+    normal tasks, it may take only `free_urgent_slots` more urgent ones. After that, one can only replace another.
     """
-    # Sorted so that the next one to go is at the end.
     candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)
     normal = [row for row in candidates if row.priority <= 0]
     urgent = [row for row in candidates if row.priority > 0]

@@ -14,14 +14,8 @@
     retention, upkeep    deleting old rows; measurements and consistency checks
     recovery             making a restored database safe to use
 
-- An *application* is a tenant, and its *namespaces* contain its queues.
-- A *handler* is a task's function, identified by a name and a version.
-- A *plan* is what the manual calls a schedule.
 - A *principal* is what a caller may do: its actions, and its *scope*, the queues that it may use.
 - A *permit* is the room for one task under a `max_running` or a resource key's limit.
-- An *open step* must not run twice, and has begun without a known outcome.
-- A *replay* is a new task that repeats one that ended without success, its *original*.
-- A *dead letter* is a failed task that has been neither replayed nor dismissed.
-- A task's *revision* is a counter that shows whether it has changed since a caller saw it.
+- A replay's *original* is the task that it repeats.
 - A *bookmark* says where a read of an index can start, so that it skips dead rows on PostgreSQL.
 """

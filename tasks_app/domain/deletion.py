@@ -70,7 +70,8 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         if queue.deleted_at is not None:
             return queue
         objections = list(_plans_in_the_way(caller, queue))
-        # This locks the queue and adds the servers' count parts to its row, so the next read has the exact counts.
+        # Each server may count the queue's tasks in a row of its own, a *count part*. This locks the queue and adds
+        # those to its row, so the next read has the exact counts.
         count_parts.close(tx, [queue_id])
         queue = queues.get(caller, queue_id, lock=True)
         objections += _tasks_in_the_way(queue)
@@ -85,7 +86,7 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
 
 
 def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecondition]:
-    """A paused plan counts, because it can be resumed. A removed plan's queue is checked when it is declared again."""
+    """A paused plan counts, as it can be resumed. One that is `removed` from the code is checked if it returns."""
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
     submitting_plans = []

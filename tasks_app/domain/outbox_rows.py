@@ -3,9 +3,10 @@
 The calls of a request are accepted as a batch, and its cancels are one operation. Signals and changes of schedules are
 applied one by one.
 
-A command's *subject* is its task or schedule. The commands of one subject keep their order, and so do the calls of one
-sequence. So if a row must be sent again, the later ones are not tried, and are answered WAITING. A row's *position* is
-its place in the outbox, by which Orbit recognizes one that arrives after a newer one.
+A row must be sent again unless its answer is *final*: DONE or REFUSED. The calls of one sequence keep their order, and
+so do the commands of one *subject*, a task or schedule. So after an answer that is not final, the later ones are not
+tried, and are answered WAITING. A row's *position* is its place in the outbox, by which Orbit recognizes one that is
+*overtaken*, arriving after a newer one.
 """
 
 import hashlib
@@ -170,6 +171,7 @@ class Delivery:
             enqueued_at=position.written_at + clock_correction,
             from_acceptance=row.from_acceptance,
             position=position,
+            # A call that was canceled in the outbox becomes a tombstone.
             canceled_by=None if row.cancel is None else StandingCancel(0, Criteria(), self.actor, row.cancel.reason),
         )
 
@@ -263,7 +265,7 @@ class Delivery:
 
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
         principal, task = self.principal, text_of(row.task)
-        # Each of these names stores the position of its latest change. The reference would not do, because equally
+        # Each of these names stores the position of its latest change. `row.reference` would not do, because equally
         # named schedules of other tasks share it.
         names = {row.name, *row.deleted}
         require_latest = partial(editing.advance_position, principal.namespace_id, names, row.position_in(outbox))
@@ -289,7 +291,7 @@ class Delivery:
                 for name in row.deleted:
                     for plan_id in editing.ids_of(principal, name, renamed=task is None):
                         deletion.delete_plan(principal, plan_id, actor=self.actor, first=require_latest)
-        except PermissionDenied as error:
+        except PermissionDenied as error:  # Another relay may have the permission.
             return Answer(Status.LATER, code=error.code, message=error.message)
         return Answer(Status.DONE)
 

@@ -1,10 +1,10 @@
 """Groups the UNKNOWN tasks into incidents, by their cause, and applies one decision to a selection of them.
 
-To *reconcile* a task is to apply such a decision. A *late report* is an outcome that a worker sent after its lease had
-expired. A task *needs a person* unless workers are being asked about its outcome.
+A *late report* is an outcome that a worker sent after its lease had expired. A task *needs a person* unless it has an
+inquiry that is not yet overdue.
 
 Incidents are computed from the tasks and their last attempts, so the transaction that ends a task writes nothing for
-them. An incident ends when its last task is resolved.
+them.
 """
 
 import hashlib
@@ -139,7 +139,6 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
-    """If `after` is None, nothing is yielded."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
     unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
@@ -239,7 +238,7 @@ def resolve_together(
 def resolve_many(
     principal: Principal, task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor
 ) -> None:
-    """Resolves one task of a selection, even if it is not ordinary. Idempotent, so that a run can be repeated."""
+    """Resolves one task of a selection, even if it is not ordinary. Idempotent."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
     principal.require_queue(task.queue_id)

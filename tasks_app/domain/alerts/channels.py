@@ -3,13 +3,12 @@
 `claim` stores in the column `claimed` what `sent` will become, and blocks the channel by moving `next_at` ahead.
 `confirm` copies `claimed` to `sent`, and unblocks it. An unconfirmed claim ends after `CLAIM_SECONDS`, and the next one
 describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones. A slow search
-blocks the channel too, to spare the database.
+blocks the channel for `PAUSE_RATIO` times its duration, to spare the database.
 
 A token bucket limits each channel's rate. The row stores only the time at which it is full again, `refilled_at`.
 
-A tenant's workers claim alerts too, and send them with their own mail settings. The server cannot describe *refusals*,
-the outbox entries that it has refused, because those are in the project's database. For them, the worker writes the
-text, and the server only decides whether an alert is due.
+A tenant's workers claim alerts too, and send them with their own mail settings. They also write the text about
+*refusals*, the outbox entries that the server has refused, because those are in the project's database.
 """
 
 import hashlib

@@ -51,6 +51,7 @@ _REASONS: Final = {
     Reason.RESOURCE_KEY: "the tasks wait for their resource key",
     Reason.START_RATE: "the start rate is used up",
 }
+# Tasks that wait for these reasons do not explain a stall.
 _ON_PURPOSE: Final = (
     Reason.HANDLER_PAUSED,
     Reason.KEY_PAUSED,
@@ -165,6 +166,7 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
 
 
 def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
+    """Whether a recently lost worker still has running tasks, which will join the incident."""
     if incident.cause is not Cause.WORKER_LOST or incident.last_at + 2 * lease_us < database_now_us():
         return False
     queue_ids = list(Queue.objects.filter(namespace_id=incident.namespace_id).values_list("pk", flat=True))
@@ -257,7 +259,7 @@ def _handlers_by_reason(queue: Queue) -> dict[str, set[str]]:
     tasks = _first_tasks(queue)
     reasons = {task_id: waiting.reason for task_id, waiting in explain_ready(tasks).items()}
     unblocked = [task for task in tasks if reasons.get(task.pk) not in _ON_PURPOSE]
-    # With fairness keys, the starving tasks can be behind first tasks that are all blocked.
+    # With fairness keys, the starving tasks can be behind first tasks that all wait on purpose.
     stalled = unblocked or tasks
     is_served = has_worker(queue.namespace_id, queue.pk)
     handlers = defaultdict(set)
@@ -268,6 +270,7 @@ def _handlers_by_reason(queue: Queue) -> dict[str, set[str]]:
 
 
 def _first_tasks(queue: Queue) -> list[Task]:
+    """Returns the first ready task of each lane, handler and tier, or only the starving ones if there are any."""
     with reading() as tx:
         sql = (
             f"SELECT task_id, available_at FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"

@@ -135,7 +135,7 @@ class StandingCancels:
     def covering(self, task: TaskView, key: str, enqueued_at: int | None, *, has_delay: bool) -> StandingCancel | None:
         if enqueued_at is None:
             return None
-        if has_delay:  # A cancel of scheduled tasks covers it even if its delay has passed since.
+        if has_delay:  # A filter on the state SCHEDULED covers it, even if its delay passed in the outbox.
             task = replace(task, state=TaskState.SCHEDULED)
         for cancel in self._cancels:
             if not cancel.covers(task, enqueued_at):

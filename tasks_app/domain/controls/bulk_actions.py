@@ -35,8 +35,8 @@ from tasks_app.models import Burst, Operation, Task
 from tasks_app.states import REPLAYABLE, TaskState
 
 TRANSACTION_TASKS_MAX: Final = 50
-# Retention keeps a debounce group's row while its newest task can be replayed. So a debounced task that no such row
-# names has had a later call.
+# Matches a debounced task that was followed by a later call. The group's row (`Burst`) names its newest task, and
+# retention keeps that row while the task can be replayed.
 _HAS_LATER_CALL: Final = Q(is_debounced=True) & ~Exists(Burst.objects.filter(task_id=OuterRef("pk")))
 _REPLAYS_OUTDATED_CALL: Final = Q(first_task_id__isnull=False) & Exists(
     Task.objects.filter(_HAS_LATER_CALL, pk=OuterRef("first_task_id"))
@@ -49,8 +49,6 @@ IsOver = Callable[[], bool]
 
 @dataclass(slots=True)
 class Report:
-    """A task that the run has not reached has no result."""
-
     results: dict[str, Result] = field(default_factory=dict)
     cancellations: Cancellations = field(default_factory=Cancellations)
     failure: Exception | None = None  # It ended the run.
@@ -77,7 +75,7 @@ class Verb(ABC):
 
 
 class SelectiveVerb(Verb):
-    """A verb that changes *ordinary* tasks, the simple cases, in a shared transaction. `apply` gets each other alone.
+    """A verb that changes *ordinary* tasks, the simple cases, in a shared transaction, and the others one by one.
 
     An ordinary task meets `ORDINARY` and has the expected revision.
     """

@@ -1,7 +1,10 @@
 """Cancels the tasks that match a filter, in two passes and page by page, for the HTTP API.
 
 Every function here is safe to repeat. A returned position of None means that nothing remains. `cancel_on_arrival`
-stores the filter, for the matching calls that are still in an outbox.
+stores a standing cancel.
+
+Calls with one unique key or debounce key *share* a task, but have their own tags and parents. A filter on those
+*withdraws* only the matching calls, and the task stays if others want it.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -55,7 +58,6 @@ def cancel_page(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, *, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
     """Cancels the next matches, oldest first, because those are closest to starting."""
-    # Several calls can share a unique or debounced task. Only those with the filter's tag or parent are withdrawn.
     calls = Calls(tags=() if wanted.tag is None else (wanted.tag,), parent_id=wanted.parent_task_id)
     cancel = replace(cancel, calls=calls)
     done, rest = _continue_passes(principal, wanted, cancel, start, is_over)
@@ -118,7 +120,7 @@ def _cancel_next(
 ) -> tuple[Cancellations, Position | None]:
     task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
-    # Canceling a task can submit its follow-up task, which may match the filter too. Those are not canceled.
+    # Canceling a task can submit its follow-up task, which may match the filter too, but is spared.
     spared: set[str] = set()
     if wanted.parent_task_id is None:
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
@@ -128,7 +130,7 @@ def _cancel_next(
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
-        # The next page begins before this task. Unless the task was canceled, it matches again, and is counted then.
+        # The time ran out, so the next page begins before this task. Unless it was canceled, it is counted then.
         if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):
             done.outcomes[task_id] = Outcome.UNFINISHED
     return done, start._replace(after=handled[-1] if handled else start.after)

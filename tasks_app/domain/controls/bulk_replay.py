@@ -70,9 +70,10 @@ def replay_many(
     Errors are raised only before the first replay.
     """
     sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
-    # Callers' keys cannot contain a space, so an item's key never collides with one of them.
+    # Callers' keys cannot contain a space, so a replay's key never collides with one of them.
     key_prefix = f"{hashlib.sha256(key.encode()).hexdigest()} "
     verb = Replay(actor, None, key_prefix, criteria.priority, Operation.TASKS_REPLAY)
+    # `run` always tries one task, so it gets none if the time is over already.
     report = bulk_actions.run(principal, verb, {} if is_over() else dict.fromkeys(sources), is_over=is_over)
     results = dict.fromkeys(sources, NOT_ATTEMPTED)
     for source_id, result in report.results.items():

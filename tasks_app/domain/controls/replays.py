@@ -1,7 +1,8 @@
 """Replays and dismisses tasks that ended without success.
 
 A replay is submitted in the transaction that locks its original and sets `replayed_as`, so a task is replayed only
-once.
+once. Unless it discards the steps, it *continues* the work of a *first task*: the original, or the task that the
+original continued. That task's ID lets it find the children of earlier runs. A *correction* is an edit of the input.
 """
 
 import hashlib
@@ -242,7 +243,6 @@ def _submission(
 
 
 def _continuation(source: Task, *, is_corrected: bool) -> dict[str, Any]:
-    """The first task's ID lets the replay find the children of earlier runs. A *correction* is an edit of the input."""
     return {"first_task_id": source.first_task_id or source.task_id, "is_corrected": is_corrected or None}
 
 
@@ -373,7 +373,7 @@ def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
 
 
 def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
-    """Undoes a replay that has not started: cancels the new task, so that the original can be replayed again."""
+    """Cancels a replay that has not started, so that the original can be replayed again."""
 
     def run(tx: Tx) -> None:
         new_id = Task.objects.filter(task_id=source_id).values_list("replayed_as", flat=True).first()

@@ -34,8 +34,9 @@ from tasks_app.states import NOT_STARTED, Lane, TaskState
 
 AUDIT_ACTION: Final = "task.run_now"
 PAGE_TASKS_MAX: Final = 200
-IS_DELAYED: Final = Q(attempts=0)  # among SCHEDULED tasks: it waits for its first attempt
-# Matches the SCHEDULED tasks that are delayed or wait for a retry. `select_page` has the same conditions in SQL.
+IS_DELAYED: Final = Q(attempts=0)  # among SCHEDULED tasks
+# Matches the SCHEDULED tasks that are delayed or wait for a retry, unless they are behind the head of a sequence.
+# `select_page` has the same conditions in SQL.
 CAN_RUN_EARLY: Final = (Q(lane=Lane.BACK_OFF) | IS_DELAYED) & ~sequences.IS_BEHIND
 _WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
 _ALREADY_DUE: Final = "the task is already due, but is held back, for example by a rate limit"

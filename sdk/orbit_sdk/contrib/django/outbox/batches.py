@@ -1,6 +1,9 @@
-"""Writes the calls of tasks to the outbox, all or none. It uses plain SQL, because model instances would be slow.
+"""Writes the calls of tasks to the outbox, all or none, and stores changes of schedules.
 
-A repeat of the same call gets the earlier entry. `definition` says which differences still count as the same call.
+Start with `write_call` and `write_calls`. They use plain SQL, because model instances would be slow.
+
+A repeat of a call under its key gets the earlier entry. `definition` says which differences still count as the same
+call, and gives the call's other *forms*, such as the submission that another release would write.
 """
 
 import json
@@ -36,11 +39,11 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 ROWS_PER_STATEMENT = 1000
 STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
-KEYS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
+KEYS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
 _ROW_BYTES = 520  # more than a row needs besides its request
 _COLUMNS = (
     *("key", "key_digest", "request", "priority", "destination", "next_attempt_at", "created_at", "updated_at"),
-    *("fairness_hash", "burst"),  # `EntryKeys`
+    *("fairness_hash", "burst"),
     *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
 )
 _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
@@ -97,10 +100,7 @@ def add_many(
     *,
     backend: str | None = None,
 ) -> Written:
-    """Write the entries. A key that is taken must stand for the same call, or this raises OutboxConflict.
-
-    `other_forms(index)` returns the other submissions that count as that call (see `defining/submissions.py`).
-    """
+    """Write the entries. If a key is taken by a call that matches no form of the new one, raise OutboxConflict."""
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
         existing_by_key = _stored([entry.key for entry in entries if not entry.is_new], alias)
@@ -167,7 +167,7 @@ def _require_same_call(
     try:
         outbox.require_same(existing, entry)
     except outbox.OutboxConflict as conflict:
-        if conflict.entry is None:  # The key is taken for another destination, so no other form can match.
+        if conflict.entry is None:  # Another destination has the key.
             raise
         outbox.require_same_call(existing, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
@@ -221,8 +221,11 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 
 def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None:
-    """Store the order of debounced calls in `position`, because the last call wins and their IDs are in lock order."""
-    if len({entry.keys.debounce_group for entry in debounced}) == len(debounced):  # No two of them compete.
+    """Give debounced entries their own IDs again, as `position`, but in the order of the calls.
+
+    Orbit runs the last call of a debounce group, and the IDs themselves are in lock order.
+    """
+    if len({entry.keys.debounce_group for entry in debounced}) == len(debounced):  # None compete.
         return
     stored = _stored([entry.key for entry in debounced], alias)
     for entry, position in zip(debounced, sorted(row.pk for row in stored.values()), strict=True):
@@ -296,7 +299,7 @@ def write_call(call: Outgoing, definition: Definition, backend: str | None = Non
     try:
         entry, is_created = outbox.get_or_add(call.key, submission, backend=backend)
     except outbox.OutboxConflict as conflict:
-        if conflict.entry is None:  # An entry of another destination has the key.
+        if conflict.entry is None:  # Another destination has the key.
             raise
         entry, is_created = conflict.entry, False
         outbox.require_same_call(entry, [submission, *definition.other_forms(call.key, submission)], definition)
@@ -308,7 +311,6 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
     template = None
     for index, call in enumerate(calls):
         try:
-            # The template, a submission without its payload, is encoded once for all calls that share it.
             if call.template is not template:
                 template = call.template
                 encode = request_encoder(template)

@@ -38,8 +38,7 @@ cancels_stored = Signal()
 class OutboxControl:
     """Stores each request as a command, and delivers it at once if there is no open transaction and Orbit has the task.
 
-    `client` is called only for that delivery, because a web process may have no credentials. A cancel includes the
-    task's descendants unless `children` is False. With None, it is refused if they and the task have all ended.
+    `client` is called only for that delivery, because a web process may have no credentials.
     """
 
     def __init__(self, reference: str, client: Callable[[], OrbitClient], destination: str = MAIN) -> None:
@@ -49,6 +48,10 @@ class OutboxControl:
         self._alias = entries.database()
 
     def cancel(self, reason: str | None, *, children: bool | None = None) -> Task | None:
+        """Cancel the task, and its descendants unless `children` is False. Return the task, or None if left to a relay.
+
+        With None for `children`, Orbit refuses the cancel if they and the task have all ended.
+        """
         if children is False:
             payload = tree_cancels.payload_of(reason, one_call=True, scope="TASK")
         else:
@@ -149,7 +152,7 @@ class OutboxControl:
         except OrbitError as error:
             # PermissionDenied is not final here, because a relay's credential may allow what this process's does not.
             is_final = Answer.of_error(*entries.describe(error)).is_final and not isinstance(error, PermissionDenied)
-            if is_final:  # The caller gets the refusal, so no relay must try again.
+            if is_final:  # The caller gets the refusal, so no relay must retry.
                 self._commands.filter(pk=command.pk).delete()
                 raise
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)

@@ -1,8 +1,8 @@
 """Writes, finds and retries outbox entries, and decides whether a call with a used key repeats the stored call.
 
-`require_same` compares two entries' requests as they are. `require_same_call` is the lenient second check. It also
-accepts the call's other *forms*, such as the one that another release would write, and changes of the task's
-definition.
+`require_same` compares the *members* of two entries' JSON requests. If it fails, the caller can try the more lenient
+`require_same_call`. That also accepts the call's other *forms*, such as the one that another release would write, and
+options that a deploy has changed in the task's decorator.
 """
 
 import hashlib
@@ -70,7 +70,7 @@ class OutboxConflict(OrbitError):
 
 
 def database() -> str:
-    """Reads use this alias too, because a replica may not have an entry yet."""
+    """Return the alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
     alias: str = router.db_for_write(OutboxEntry)
     return alias
 
@@ -154,7 +154,7 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
     """Raise OutboxConflict unless the stored entry is the same call as one of `forms`, the current one first.
 
-    Options for which `definition.explains` is true come from the decorator. They may differ, because of a deploy.
+    `definition.explains(names)` is true for options that come from the decorator, not from the call. They may differ.
     """
     differences = []
     for task in forms:
@@ -166,13 +166,13 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
 
 
 def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
-    """Choose the members for the error message. The first of `differences` is from the exact comparison."""
+    """Return the members that the error names: those of the comparison that came closest. The first one was exact."""
     closest = min(differences, key=len)
     causes = set(closest)
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
     if "payload" in causes and call_has_other_priority:
-        # The closest form may have the stored priority, so that only Django's priority in the payload differs.
+        # The closest comparison has copied the stored priority, so it sees the call's own only in the payload.
         causes.add("priority")
     return sorted(causes)
 
@@ -190,13 +190,14 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
     if definition is None:
         return
     if stored.state == OutboxState.REFUSED and not stored.has_ended_canceled:
-        # A deploy may have corrected the refused option, but the entry will not run, so the caller needs a conflict.
+        # A deploy may have corrected the refused option, but the stored entry will not run. Without a conflict, the
+        # caller would believe that the task is enqueued.
         return
     try:
         original = decode_request(stored.request)
     except InvalidRequest:  # A damaged entry equals no valid request.
         return
-    if original.handler in definition.aliases:  # The task has been renamed since the first call.
+    if original.handler in definition.aliases:
         task = replace(task, handler=original.handler)
     if definition.explains(["sensitive"]):  # This option decides whether payloads are compared by their digests.
         task = replace(task, sensitive=original.sensitive)
@@ -208,7 +209,8 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
 def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
     """Return copies of `task` that have the priority of the `original` call, for a comparison.
 
-    Django's priority is in the payload, so a deploy that changes it changes the payload too. That is no conflict.
+    A Django task has two priorities: Django's, in the payload, and Orbit's, which is derived from it. A deploy that
+    changes the priority therefore changes the payload too, which must not be a conflict.
     """
     if "priority" not in task.payload:  # It is not a Django task.
         return [task]
@@ -314,7 +316,8 @@ def resendable(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
 
 
 def _refused_by_orbit(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
-    # A superseded entry has the lowest `fairness_hash`, BEFORE_ALL_KEYS, so that an index can skip it.
+    # Releases before 2.0 gave superseded entries the lowest `fairness_hash`, so an index can skip them. Release 1.10.0
+    # stored a cancel as REFUSED with the code CANCELING.
     refused = entries.filter(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None)
     return refused.exclude(error_code=old_rows.CANCELING)
 
@@ -405,7 +408,7 @@ def decode_request(text: str) -> SubmitTask:
         members = decode(text)
         if isinstance(members, dict) and "payload" in members:
             members["payload"] = decode(text, numbers=Numbers.LITERAL)["payload"]
-            members.pop(erasures.ERASED, None)  # the digest of an erased payload, which is no field of a task
+            members.pop(erasures.ERASED, None)  # This digest is no field of a task.
         task: SubmitTask = read(SubmitTask, members, "task")
     except InvalidJson as error:
         raise InvalidRequest("task", str(error)) from None
@@ -451,11 +454,11 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
     # Releases can derive different keys for `unique=True` from one call, so all derived keys count as equal.
     if is_derived(members.get("unique_key")):
         complete["unique_key"] = True
-    if ERASED in complete:  # This member has the digest of a sensitive payload.
+    if ERASED in complete:
         complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
         complete.setdefault("delay_ms", 0)
-    # The default is 0 only in this case. Otherwise it is the priority of the queue, the namespace or the parent.
+    # An omitted priority means 0 only here. Otherwise it is that of the queue, the namespace or the parent.
     if policy is Policy.AGED and "parent_task_id" not in members:
         complete.setdefault("priority", 0)
     return complete

@@ -1,7 +1,9 @@
-"""Derives the columns and the *related rows* by which relays and searches find outbox entries.
+"""Derives the columns and the related rows by which relays and searches find outbox entries.
 
-A *place* is a row that lists an unsent entry under its sequence, so that relays send the sequence in order. The columns
-hold hashes, so that keys are compared byte for byte whatever the database's collation.
+They hold hashes, so that keys are compared byte for byte whatever the database's collation.
+
+A *place* lists an unsent entry under its sequence, so that relays send the sequence in order. An *erasure* is a command
+that removes a sensitive entry's arguments once its task has ended.
 """
 
 import hashlib
@@ -26,7 +28,8 @@ from orbit_sdk.models.tasks import SubmitTask
 class EntryKeys(NamedTuple):
     """The columns by which relays group entries.
 
-    `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits.
+    `fairness_hash` lets a relay share a batch among queues and fairness keys. It has a hash of the queue in its high
+    bits, and one of the fairness key in its low bits.
     """
 
     fairness_hash: int = 0
@@ -62,7 +65,6 @@ def has_related_members(request: str) -> bool:
 
 
 def add_related_rows(entries: Collection[OutboxEntry], alias: str) -> None:
-    """Insert the erasures, tags and places of these new entries."""
     commands = [_erasure_of(entry) for entry in entries if is_sensitive(entry.request)]
     OutboxCommand.objects.using(alias).bulk_create(commands, batch_size=1000)
 

@@ -1,12 +1,10 @@
-"""Finds the unsent entries that have a tag, and cancels all tasks with a tag through the outbox.
+"""Cancels all tasks with a tag, by storing a command for each. `UnsentEntries` also serves the search for results.
 
-A cancel is stored for each *target*, a task or unsent entry that has the tag now, so later calls are unaffected. The
-follow-up tasks of canceled tasks are spared: they inherit the tag, so a repeated cancel would reach them. Only the key
-of its outbox entry shows that a task is a follow-up, and of which task.
+The *targets* are the tasks and unsent entries that have the tag now, so later calls are unaffected. A task is named by
+its task ID, and an unsent entry by its reference. Orbit looks up a task by either.
 
-`UnsentEntries` has an index by tag and one by state, but none by both, and either set can be large. So it reads growing
-parts of both in turn, until one of them ends. Its argument `ranges`, parts of the index by state, must contain every
-entry that meets `condition`.
+The follow-up tasks of canceled tasks are *spared*: they inherit the tag, so a repeated cancel would reach them. Only
+the key of its outbox entry shows that a task is a follow-up, and of which cause.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -36,9 +34,10 @@ _ENTRIES_PER_TASK = 100  # Reading a task costs about as much as reading this ma
 
 FIRST_ROWS = 50
 GROWTH = 4
-IDS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
+IDS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
 
-# Values for `ranges`. CURRENT leaves out the superseded entries, which are REFUSED with the hash BEFORE_ALL_KEYS.
+# Ranges of the index by state, destination and `fairness_hash`. Releases before 2.0 gave superseded entries the lowest
+# hash, BEFORE_ALL_KEYS, so CURRENT skips them without reading them. The other range includes them.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -49,7 +48,7 @@ REFUSED_OR_SUPERSEDED = (Q(state=OutboxState.REFUSED, fairness_hash__gte=BEFORE_
 def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: str) -> None:
     alias = entries.database()
     with transaction.atomic(using=alias):
-        entries.begin_writing(alias)
+        entries.begin_writing(alias)  # On SQLite, a transaction that reads first cannot wait for the write lock.
         targets = _find_targets(reader, tag, destination)
         payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
         for batch in batched(targets, CANCELS_MAX, strict=False):
@@ -96,7 +95,7 @@ def _sent_follow_ups(
 ) -> list[tuple[str, str]]:
     """Return the key and the task ID of at least every follow-up among these tasks and their parents.
 
-    If the tag has many entries but few unfinished tasks, it is cheaper to look up each task's entry.
+    Usually this scans the tag's entries. If they far outnumber the tasks, it looks up each task's entry instead.
     """
     # Child tasks bypass the outbox, so only the top of a tree can have an entry. It may be a finished parent.
     top_ids = set()
@@ -116,7 +115,7 @@ def _sent_follow_ups(
 
 
 def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list[str] | None:
-    """Return the tasks' references, or None if one is unknown. Tasks that bypassed the outbox are left out."""
+    """Return the references of the tasks that went through the outbox, or None if one cannot be found out."""
     tasks = [_find(reader, task_id) for task_id in task_ids]
     references: dict[str, str | None] = {}
     for task in tasks:
@@ -138,9 +137,10 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
 def _caused_by_cancels(
     reader: TaskReader, tag: str, *, calls: Iterable[tuple[str, str]], among: Collection[str | None]
 ) -> set[str]:
-    """Return the references and task IDs of the follow-ups of canceled tasks with the tag.
+    """Return the references and task IDs of the follow-ups to spare.
 
-    `calls` has pairs of a key and a task ID, which is empty for an unsent entry.
+    `calls` has each entry's key and task ID, which is empty if it is unsent. Checking a cause takes a read, so only
+    entries whose reference or task ID is in `among` are checked.
     """
     follow_up_ids: set[str] = set()
     for key, task_id in set(calls):
@@ -159,9 +159,10 @@ def _caused_by_cancels(
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
-    """Return whether the task has the tag, and was canceled or asked to stop.
+    """Return whether a follow-up's cause, given by task ID or reference, has the tag and was canceled or asked to stop.
 
-    A refused entry counts too. It is about to be canceled, and its cancel causes no follow-up of its own.
+    A refused entry counts too. This cancel will reach it and cause no second follow-up, so the one that its refusal has
+    caused must still run.
     """
     task = _find(reader, task_id)
     if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):
@@ -180,6 +181,12 @@ def _find(reader: TaskReader, task_id: str) -> Task | None:
 
 
 class UnsentEntries:
+    """Finds the unsent entries that have a tag and meet a `condition`.
+
+    There is an index by tag and one by state, but none by both, and either set can be large. So `_ids` reads growing
+    parts of both in turn, until one of them ends. `ranges`, the parts of the index by state, must contain every match.
+    """
+
     def __init__(self, tag: str, destination: str) -> None:
         self._entries = OutboxEntry.objects.using(entries.database())
         self._tag_rows = OutboxTag.objects.using(entries.database()).filter(digest=reference_of(tag))

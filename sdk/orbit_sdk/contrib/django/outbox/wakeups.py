@@ -27,7 +27,7 @@ STREAM = "stream"  # the payload with which a busy sender announces a longer sil
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
-# For each connection, the destinations that it has written to and not yet notified.
+# The destinations that each connection has yet to notify.
 _to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()
 _due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary()
 

@@ -1,9 +1,8 @@
-"""Decides which relay sends an outbox entry when several `TASKS` aliases share the outbox table.
+"""Looks up the backends in `TASKS`: which relay sends their outbox rows, and their namespaces' priority policies.
 
-Aliases whose OPTIONS name the same server and namespace have the same destination: the first of those aliases.
+Aliases with the same CLIENT, NODE, URL and CREDENTIALS_FILE share a destination: the first of those aliases.
 
-The layers below `backend` may not import it, so this module also gives them the project's backends, as
-`SendsToOrbit`.
+The layers below `backend` may not import it, so they know a backend as `SendsToOrbit`.
 """
 
 from abc import ABC, abstractmethod
@@ -56,7 +55,7 @@ class SendsToOrbit(ABC):
     def submit_seconds(self) -> float: ...
 
     @abstractmethod
-    def _has_development_entries(self) -> bool: ...
+    def _has_development_entries(self) -> bool: ...  # whether its destination has the suffix DEVELOPMENT
 
 
 def orbit_backends() -> dict[str, SendsToOrbit]:
@@ -76,7 +75,7 @@ def backend_of(destination: str) -> SendsToOrbit | None:
 
 
 def destination_of(alias: str | None) -> str:
-    """None means the main alias."""
+    """Return the destination of the alias's rows. None means the main alias."""
     if alias is None:
         # Only a development server adds a suffix, and it runs only with DEBUG. Otherwise the backends need not be
         # loaded.
@@ -98,7 +97,7 @@ def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOr
         return MAIN
     connections = {name: _connection(backend.options) for name, backend in backends.items()}
     if alias not in connections:
-        # The backend was created in code, and is not in TASKS. It is the main one only if TASKS has no OrbitBackend.
+        # The backend was created in code. If TASKS has an OrbitBackend, MAIN belongs to that one's relay.
         return alias if connections else MAIN
     first = next(name for name in connections if connections[name] == connections[alias])
     main_alias = next(iter(connections))
@@ -106,13 +105,16 @@ def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOr
 
 
 def policy_of(destination: str) -> Policy | None:
-    """Return the destination's policy, from its POLICY option or else its credentials. Makes no request."""
+    """Return the policy that the backend gives its calls: POLICY, or else that of its credentials."""
     backend = backend_of(destination)
     return None if backend is None else backend.known_policy()
 
 
 def main_policy() -> Policy | None:
-    """Return the main alias's policy. Unlike `policy_of`, it prefers the credentials to POLICY. Makes no request."""
+    """Return the policy against which a call's own priority is validated, without a request.
+
+    The credentials come before POLICY here, because they say what the server will accept.
+    """
     main = main_backend()
     if main is None:
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy

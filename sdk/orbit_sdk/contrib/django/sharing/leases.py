@@ -37,14 +37,14 @@ from orbit_sdk.worker.databases.guard import own_statements
 _log = logging.getLogger("orbit_sdk.tasks")
 TERM_SECONDS = 4.0
 RENEW_TERMS = 0.4  # between two renewals
-ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
+ANNOUNCE_TERMS = 5  # between two announcements of a standby
 WANTED_TERMS = 7  # for how long an announcement counts
 CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from another clock, as after a restore.
 NO_TABLE_SECONDS = 30.0  # between attempts while the table is missing, because the database logs each failure
 # How long to wait before recreating a row that has vanished. A database dump may be loading, and a new row would
 # collide with the row in the dump.
 RECREATE_SECONDS = 600.0
-FORGET_AFTER = timedelta(days=30)  # A row that has not been renewed for this long may be deleted.
+FORGET_AFTER = timedelta(days=30)
 _NOBODY = ""
 _NOW = {  # the same clocks as `Now()`
     "postgresql": "STATEMENT_TIMESTAMP()",
@@ -122,7 +122,7 @@ class SharedJobLease:
             return
         try:
             self._read()
-            if not self._write():  # Another process was first, so find out which.
+            if not self._write():
                 self._read()
         except DatabaseError as error:
             self._do_without(error)
@@ -201,7 +201,7 @@ class SharedJobLease:
             if not rows:
                 return None
         holder, renewed_at, wanted_at, now = rows[0]
-        if isinstance(now, str):  # SQLite returns text.
+        if isinstance(now, str):
             now = datetime.fromisoformat(now)
         age = min(_age(renewed_at, now), self._heartbeat_file("renewed").age())
         wanted_age = min(_age(wanted_at, now), self._heartbeat_file("wanted").age())
@@ -216,7 +216,7 @@ class SharedJobLease:
             if not may_hold:
                 return self._pass_to(_NOBODY)
             is_due = row.age >= RENEW_TERMS * self._term
-            if is_due and self.is_shared:  # A process that is alone writes nothing.
+            if is_due and self.is_shared:
                 return self._renew()
         elif may_hold and not self.is_standby:
             return self._pass_to(self._name)
@@ -238,7 +238,7 @@ class SharedJobLease:
         return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
-        """Return False if the holder has changed since the last read."""
+        """Write `holder` into the row, which renews it. Return False if the holder has changed since the last read."""
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
         # A holder that is alone does not renew, so the process that loses the lease here may well be alive. It is

@@ -18,7 +18,7 @@ def release_connections() -> None:
 
 
 def release_pooled_connections() -> None:
-    """Return this thread's pooled connections, except those in a transaction. Call it before the thread waits.
+    """Return this thread's idle pooled connections. Call it before the thread waits.
 
     A connection without a pool stays open, because a job that polls would otherwise have to connect each time.
     """

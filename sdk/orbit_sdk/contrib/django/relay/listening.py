@@ -1,13 +1,13 @@
-"""Decides when a relay's next round begins: at the announcement of a new entry, or after a pause.
+"""Decides when a relay's next round begins. `Announcements` receives news of entries, and `Pacer` chooses the pauses.
 
-After a notification, a sender skips further ones for a short *silence*. So a round that begins during a silence is
-always followed by another.
+After a notification, the notifying process, the *sender*, skips further ones for a short *silence*. So a round that
+begins during a silence is always followed by another.
 
-While every entry is announced, the relay can poll less often. But a writer may not notify, for example if it dies after
+While every entry is announced, the relay can poll less often. But a sender may not notify, for example if it dies after
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
 A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
-entries, the next begins no sooner than BATCHING_SECONDS later. For that pause, a notification counts as a wake-up.
+entries, the next begins no sooner than BATCHING_SECONDS later. To `Pacer`, a notification is a wake-up too.
 """
 
 import logging
@@ -39,7 +39,7 @@ SHARED_POLL_SECONDS = 0.05
 
 
 class Announcements(Listener):
-    """Adds notifications to the wake-ups. Times are those of `time.monotonic()`, and minus infinity means never."""
+    """Adds notifications to the wake-ups of `Listener`. A time of minus infinity means never."""
 
     def __init__(self, using: str, destination: str) -> None:
         self._connection = connections[using]
@@ -110,7 +110,7 @@ class Announcements(Listener):
         """Wait up to `seconds`. Return whether an announcement arrived, or a sender's silence may have hidden one."""
         if self._stop_socket is None:
             return super().wait(seconds, stopping)
-        self.listen()  # Take the socket for wake-ups, unless another relay has it.
+        self.listen()
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at

@@ -1,12 +1,5 @@
 """Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.contract.outbox.relay`, with pauses.
 
-`Turns` decides whether this relay or that of another instance sends the outbox. A wake-up cannot reach a holder on
-another machine. So a standby that receives a lone wake-up sends the outbox itself. It leaves a stream of entries to the
-holder.
-
-One relay on each machine has the socket for wake-ups. `Listener.close` leaves the socket to the others, until the next
-`Listener.wait`.
-
 On PostgreSQL, a *bookmark* lets a round skip the dead rows that an old snapshot keeps. In a `RoundResult`, `seen`
 counts the rows that were tried, and `later` those that must be tried again.
 """
@@ -110,8 +103,7 @@ class Relay:
         self._pruner = Pruner(self._table, self._orbit.release)
         self._batch = batch
         self._before_round = before_round
-        # When each periodic action is next due, by the monotonic clock.
-        self._look_ahead_at = 0.0
+        self._look_ahead_at = 0.0  # Until then, `_is_quiet` assumes that there is work.
         self._standby_check_at = 0.0
 
     def run(
@@ -157,7 +149,6 @@ class Relay:
                         self._update_listening(wake_ups, turns, result)
                         has_more_to_prune = not turns.is_standby and self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
-                    # The entries stay PENDING, and are sent once the cause of the error is fixed.
                     _log.error("the outbox cannot be sent: %s", error)
                     if isinstance(error, OrbitError):
                         report(error)
@@ -211,6 +202,7 @@ class Relay:
             wake_ups.unsubscribe()
 
     def _stand_by(self, report: Callable[[RoundResult], None]) -> None:
+        """Show that a standby is healthy, and now and then check that it could take over."""
         if time.monotonic() >= self._standby_check_at:
             self._before_round()
             self._standby_check_at = time.monotonic() + STANDBY_CHECK_SECONDS
@@ -265,7 +257,14 @@ class Relay:
 
 
 class Turns:
-    """A relay without a lease always sends."""
+    """Decides whether this relay or that of another instance sends the outbox. A relay without a lease always sends.
+
+    A wake-up cannot reach a holder on another machine. So a standby that receives a lone wake-up sends the outbox
+    itself, and leaves only a stream of entries to the holder.
+
+    One relay on each machine has the socket for wake-ups. `wake_ups.close()` leaves it to the others, until the next
+    `wait()`.
+    """
 
     def __init__(self, lease: SharedJobLease | None, wake_ups: Listener) -> None:
         self._lease = lease
@@ -289,7 +288,7 @@ class Turns:
         return self._lease is not None and self._lease.is_shared
 
     def wait_for_turn(self, stopping: threading.Event) -> bool:
-        """A standby pauses first."""
+        """Return whether to do a round now. A standby first waits a while for a wake-up, or for the lease."""
         lease = self._lease
         if lease is None or not lease.is_standby:
             return True
@@ -305,7 +304,7 @@ class Turns:
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:
-        """Renewing the lease after the round keeps that statement from delaying an entry."""
+        """Renew the lease. Before the round, that statement would delay an entry."""
         if self._lease is not None:
             if has_sent:
                 self._lease.record_success()
@@ -329,7 +328,5 @@ class Turns:
             is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
             if not is_stream:
                 return True
-            stopping.wait(
-                BATCHING_SECONDS
-            )  # Without a pause, each wake-up of the stream would cost a pass of this loop.
+            stopping.wait(BATCHING_SECONDS)  # Otherwise each wake-up would cost a pass.
         return False

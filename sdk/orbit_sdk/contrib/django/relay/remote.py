@@ -1,4 +1,4 @@
-"""Reaches Orbit over HTTP for the relay, and tells its own failure to do so from a failure of what it sent.
+"""Reaches Orbit over HTTP for the relay, and decides whether a failure is that of a row or of this relay.
 
 All relays of a project share the outbox, so one that postpones a row postpones it for the others too. A relay that
 cannot reach Orbit therefore leaves its rows due, and pauses instead. Such a failure is an *outage*. A rejected
@@ -112,7 +112,8 @@ class RemoteOrbit(Orbit):
             return self._client.get_task(task_id).ended
         except NotFound:  # A restore may have lost the task, and `orbit_recover` then needs the entry.
             return False
-        except PermissionDenied:  # This relay will never find out, and Orbit has its own copy of the arguments.
+        # This relay will never find out, so let it erase the arguments. Orbit has its own copy.
+        except PermissionDenied:
             return True
         except OrbitError as error:
             self.log.info("Sensitive arguments stay in the outbox, because their task cannot be read: %s", error)

@@ -3,7 +3,8 @@
 A result shows its *enqueue values*: `enqueued_at`, and the call's options as fields of `result.task`. They come from
 the outbox entry, or else from the task in Orbit.
 
-`result_of_entry` starts from an entry. `result_of_row` and `result_of_found` take a task that has been read already.
+`result_of_entry` starts from an entry, and reads its task. `result_of_row` takes a task that has been read already, and
+`result_of_found` one from a search by tag, which has read its attempts and progress too.
 """
 
 import logging
@@ -60,7 +61,7 @@ lazy from orbit_sdk.worker.handling.context import Context, OfferedTask
 
 _log = logging.getLogger("orbit_sdk.tasks")
 APP = "orbit_sdk.contrib.django"
-GENERATED_KEY_PREFIX = "django:"  # begins the idempotency key of a call for which the project chose none
+GENERATED_KEY_PREFIX = "django:"  # of the keys that the project did not choose
 STATUS = {
     TaskState.SCHEDULED: TaskResultStatus.READY,
     TaskState.READY: TaskResultStatus.READY,
@@ -225,7 +226,7 @@ def result_of_entry(
 def result_of_row(
     backend: SendsToOrbit, result_id: str, row: Task, entry: OutboxEntry | None = None
 ) -> OrbitTaskResult:
-    """`entry` must have been sent, if there is one."""
+    """If there is an `entry`, it must have been sent."""
     _require_visible(backend, result_id, row.tags)
     if entry is None:
         result = _enqueued_result(backend, result_id, row)
@@ -367,14 +368,14 @@ def _enqueue_values_of_entry(entry: OutboxEntry, request: Mapping[str, Any]) -> 
 
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """Orbit's task lacks the idempotency key."""
+    """Return the values without `key`, which Orbit's task lacks."""
     # Orbit does not store `run_after`. A task's `available_at` begins with that value, but a retry moves it.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
     # Debouncing moves `available_at` too, and so does reaching the head of a sequence.
     shows_requested_time = not was_rescheduled and not is_debounced and row.sequence_key is None
     has_run_after = row.available_at > row.created_at and shows_requested_time
-    queue_name = client.credentials.queue_name(row.queue_id)  # the ID itself if the name is not known
+    queue_name = client.credentials.queue_name(row.queue_id)  # the ID if the name is unknown
     return {
         "enqueued_at": project_time(row.created_at),
         "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
@@ -385,7 +386,10 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
 
 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
-    """`result.task` can be enqueued again, so only a SAFE policy becomes a number, which declares it safe to repeat."""
+    """Return the option `retry` for a stored policy.
+
+    A number declares a task safe to repeat, and `result.task` can be enqueued again. So only a SAFE policy becomes one.
+    """
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
         return RetryPolicy.on_request(retry.get("max_attempts"), **backoff)
@@ -412,14 +416,14 @@ def _read_outcome(
         update_result(result, started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
 
     if row.state is TaskState.RUNNING:
-        attempts = attempts[:-1]  # The last one was still running.
+        attempts = attempts[:-1]
     elif result.status == TaskResultStatus.FAILED and attempts and ended_the_task(attempts[-1], row):
         attempts = attempts[:-1]  # Its error is the task's own, which the result has already.
     update_result(result, errors=[*errors_of(attempts, row.attempt_timeout_ms), *result.errors])
 
 
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
-    """`using()` would validate again, but a result must stay readable after its queue has left the settings."""
+    """Copy the task without `using()`, which validates. A result must stay readable after its queue has left TASKS."""
     task_copy = copy_task(task)
     for name, value in options.items():
         # A task of another backend lacks Orbit's options. A key function is kept, because the copy can be enqueued with

@@ -54,7 +54,7 @@ def wait_for_result(backend: SendsToOrbit, result_id: str, timeout: float | None
     if entry.state == "SENT":
         return building.result_of_row(backend, result_id, backend.reader.wait(entry.task_id, timeout), entry)
     _wait_through_outbox(backend, result_id, timeout)
-    return read_result(backend, result_id)  # The entry has changed in the meantime.
+    return read_result(backend, result_id)  # The entry has changed.
 
 
 def _wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | None) -> None:

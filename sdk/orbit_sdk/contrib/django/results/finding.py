@@ -1,12 +1,12 @@
-"""Finds the results that have a tag, in the outbox and in Orbit.
+"""Finds the results that have a tag, in the outbox and in Orbit, one page at a time.
 
-Results are *read* newest first, in the order in which Orbit accepted them. So waiting entries come first, and failed
-entries are placed among Orbit's tasks by their time.
+`_read` merges both sources in *read order*: the order in which Orbit accepted the tasks, newest first. So waiting
+entries come first, and failed entries are placed among Orbit's tasks by their time.
 
-Each page is then *shown* in the order of the `enqueue()` calls, also newest first. Suppose that A, B and C are
-enqueued, and C overtakes B in the outbox. A page of two is read as [B, C] and shown as [C, B], so the user asks for the
-page after B. Reading on from B would list C again, so the first pages are read once more, up to REREAD_RESULTS_MAX
-results, to find that page's end.
+The relay can reorder calls, so `page_after` *shows* each page in the order of the `enqueue()` calls, by their
+`CallKey`. Suppose that A, B and C are enqueued, and C overtakes B in the outbox. A page of two is read as [B, C] and
+shown as [C, B], so the user asks for the page after B. Reading on from B would list C again, so the first pages are
+read once more, up to REREAD_RESULTS_MAX results, to find that page's end.
 """
 
 import heapq
@@ -78,7 +78,7 @@ def _read(
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEntry | None) -> Iterable[Listed]:
-    """`last_entry` is the entry of the last result seen, if that has no task in Orbit."""
+    """Merge entries and tasks in read order. `last_entry` is that of the last result seen, if it is unsent."""
 
     if last_entry is not None and not is_waiting(last_entry):
         search = search._replace(before=last_entry.created_at.astimezone())
@@ -96,7 +96,7 @@ def _of_entries(backend: SendsToOrbit, entries: Iterable[OutboxEntry]) -> Iterat
     for entry in entries:
         with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
             result = building.result_of_entry(backend, reference_of(entry.key), entry)
-            result.metadata.update(progress=None)  # With this key present, `result.progress` makes no query.
+            result.metadata.update(progress=None)  # `result.progress` then makes no query.
             yield Listed(entry.created_at, result, call_key(entry))
 
 
@@ -112,7 +112,7 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | 
                 yield Listed(building.project_time(match.task.created_at), result, call_key(entry))
         if len(page) < search.limit:
             return
-        # Another page is needed only if tasks were skipped. Many more may follow, so the pages grow.
+        # Tasks were skipped, and many more may be, so the pages grow.
         read_count += len(page)
         search = search._replace(before=page[-1].task, limit=min(read_count, PAGE_LIMIT_MAX))
 
@@ -156,21 +156,21 @@ class Listed(NamedTuple):
     call_key: CallKey | None  # None for a task without an outbox entry, such as a child
 
 
-# `read_after(result_id, limit)` returns the results that follow that one, unsorted. None starts at the newest.
+# `read_after(result_id, limit)` returns the results that follow that one, in read order. None starts at the newest.
 ReadAfter = Callable[[str | None, int], list[Listed]]
 
 
 def page_after(
     read_after: ReadAfter, before: str | None, before_key: CallKey | None, limit: int
 ) -> list[OrbitTaskResult]:
-    """Pages with the same `limit` list each result once."""
+    """Return the page after the result `before`, in call order. Pages with the same `limit` list each result once."""
     if before is None:
         sorted_page = _in_call_order(read_after(None, limit))
     else:
         page = _read_next_page(read_after, before, before_key, limit)
         sorted_page = _in_call_order(page)
         if not _can_continue_after(read_after, page, sorted_page, limit):
-            # The last result read stays last, so that the next page can simply read on from it.
+            # The page is too far back to be found again, so its last result stays last for the next request.
             sorted_page = [*_in_call_order(page[:-1]), page[-1]]
     return [listed.result for listed in sorted_page]
 
@@ -241,7 +241,10 @@ def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list
 
 
 def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
-    """A task without a call key borrows the newest key of the calls accepted before it, and so stays above them."""
+    """Sort the page by call, newest first.
+
+    A task without a call key borrows the newest key of the calls accepted before it, and so stays above them.
+    """
     with_keys: deque[tuple[CallKey, Listed]] = deque()
     at_the_end: deque[Listed] = deque()
     newest_key = None

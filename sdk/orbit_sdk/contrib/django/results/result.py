@@ -23,7 +23,7 @@ lazy from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 
 
 class ResultBackend(SendsToOrbit):
-    """What a result needs from the backend of its task."""
+    """What a result needs from its backend."""
 
     @abstractmethod
     def wait_for(self, result_id: str, timeout: float | None) -> OrbitTaskResult:

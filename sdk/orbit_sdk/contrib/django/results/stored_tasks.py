@@ -49,7 +49,8 @@ _TASK_COLUMNS = (
     *("retry_mode", "initial_backoff_ms", "max_backoff_ms", "multiplier", "policy", "is_sensitive", "erased_at"),
     *("retry_on_request", "tags", "sequence_continues", *STORED_OPTIONS),
 )
-_JOINED_TABLES = {"handler": "h", "handler_version": "h", "resource_key": "k", "policy": "n"}  # by column
+# by column
+_JOINED_TABLES = {"handler": "h", "handler_version": "h", "resource_key": "k", "policy": "n"}
 _SELECTED = ", ".join(f"{_JOINED_TABLES.get(name, 't')}.{name}" for name in _TASK_COLUMNS)
 _TASK = f"""
     SELECT {_SELECTED}, t.reference
@@ -205,7 +206,7 @@ def _placeholders(values: Sized) -> str:
 
 def _found_task(row: Row, attempts: list[Row], reference: str | None) -> FoundTask:
     document = _task_document(row)
-    for attempt in attempts:  # The latest attempt that has reported progress counts.
+    for attempt in attempts:
         percent = attempt["progress_percent"]
         if percent is not None:
             document["progress"] = without_none({"percent": percent, "message": attempt["progress_message"]})
@@ -236,7 +237,7 @@ def _task_document(row: Row) -> dict[str, Any]:
         "retry": retry,
     }
     if columns.pop("is_sensitive"):
-        computed |= {"sensitive": True, "payload": "null"}  # The payload is hidden. `_document` decodes this JSON text.
+        computed |= {"sensitive": True, "payload": "null"}  # The payload is hidden.
     return _document(columns | computed)
 
 
@@ -245,7 +246,7 @@ def _attempt_document(row: Row) -> dict[str, Any]:
     del columns["task_id"], columns["progress_percent"], columns["progress_message"]
     received_at = columns.pop("late_report_at")
     if row["late_report"] is not None:
-        report = decode(row["late_report"])  # its result and error are strings of JSON text
+        report = decode(row["late_report"])
         members = {name: report.get(name) for name in ("outcome", "result", "error")}
         columns["late_report"] = _document(members | {"received_at": received_at})
     return _document(columns)

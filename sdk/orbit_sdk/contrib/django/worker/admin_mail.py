@@ -55,7 +55,10 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """Each thread needs its own instance."""
+    """Claims alerts and mails them: `send_next` for unknown outcomes, and `send_failures` for the other kinds.
+
+    Each thread needs its own instance.
+    """
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
         self.site_url = links.site_url(options, alias) or client.credentials.url
@@ -87,10 +90,8 @@ class AdminMail:
         return min(pause, PAUSE_SECONDS_MAX)
 
     def _send_refusals(self, refusals: Refusals) -> None:
-        """The server keeps no list of refusals, so it only says whether the alert is due, and the worker supplies the
-        text.
-        """
-        if not refusals.has_entries:  # Only commands were refused, so there is no task to resend.
+        """Mail the alert if the server says that it is due. The server knows no refusals, so the text is our own."""
+        if not refusals.has_entries:  # Only commands were refused.
             advice, link = "The log of the relay has the details.", ""
         else:
             advice = "Fix the cause, then resend the tasks:"
@@ -208,8 +209,8 @@ class UnknownTasks:
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
         self._mail = mail
-        # Both contain pairs of a task id and its number of attempts.
-        self._seen: set[tuple[str, int]] = set()  # all that were UNKNOWN at the last check
+        # Pairs of a task id and its attempts.
+        self._seen: set[tuple[str, int]] = set()
         self._logged: set[tuple[str, int]] = set()
 
     def run(self, stopping: threading.Event) -> None:
@@ -234,7 +235,7 @@ class UnknownTasks:
         return UNKNOWN_CHECK_SECONDS
 
     def _import_module_of(self, task_id: str) -> None:
-        """The job that enqueues `on_settled` tasks is idle until some imported task has that option."""
+        """Import the task, because the job that enqueues `on_settled` tasks is idle until a task has that option."""
         project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:

@@ -59,7 +59,7 @@ class DatabaseWatch:
     def _find_problem(self) -> _Problem | None:
         """Return None if a new connection works, or if a restart would not help."""
         connection = connections[self._alias]  # Only this thread uses the object.
-        # Backends that need no time limits, such as SQLite, are not watched.
+        # Backends without time limits, such as SQLite, are not watched.
         if guard_of(connection) is None:
             return None
         # Connect without the pool, which hides the reason of a failure, and may just be exhausted.

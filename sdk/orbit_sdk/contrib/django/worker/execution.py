@@ -1,6 +1,6 @@
 """Runs one attempt of a Django task, in a worker or for the ImmediateBackend, and sends Django's signals for it.
 
-The `TaskResult` is only for the signals' receivers, and predicts what Orbit will store. It stays RUNNING if the attempt
+The attempt's `TaskResult` predicts, for the signals' receivers, what Orbit will store. It stays RUNNING if the attempt
 does not decide the task, because it raised `Unknown` or lost its lease.
 
 A task's `reconcile` function runs inside the task's middleware too, which `_enter_attempt` applies for it.
@@ -186,8 +186,9 @@ def run_attempt(
         call = partial(_call_task, task, options, backend, middleware, result, ctx)
         if options.atomic:
             may_repeat = partial(may_repeat_atomic, ctx, options)
-            # The transaction includes the middleware, so that nothing can fail the task after its commit.
-            with tenant_activation.during_attempt(partial(_with_tenant, backend, result, ctx)):  # for its callbacks
+            # The transaction includes the middleware, so that nothing can fail the task after its commit. The commit
+            # callbacks run outside the middleware, so they need the tenant activated again.
+            with tenant_activation.during_attempt(partial(_with_tenant, backend, result, ctx)):
                 value = run_atomic_task(ctx, options.atomic, call, may_repeat=may_repeat)
         elif can_wait:
             value = run_or_wait(ctx, options, call)
@@ -198,7 +199,7 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # A `retry_on` from DEFAULTS must not retry a call that has chosen `RetryPolicy.on_request()`.
+            # The call may have chosen `RetryPolicy.on_request()`, to which a `retry_on` from DEFAULTS does not apply.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome first, so that it can report it even if the signal's receivers block.
@@ -341,16 +342,19 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
 def _record_exception(
     result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
 ) -> None:
-    """Give the result the state and the error that Orbit will store. `error` is what the task itself raised."""
+    """Give the result the state and the error that Orbit will store.
+
+    `error` is what the task raised. `reported` is a `Fail` for it, or the same if it is one of the SDK's own
+    exceptions.
+    """
     if ctx.cancel_reason == _LEASE_LOST:
-        return  # Orbit decides what becomes of the task.
+        return  # Orbit decides the outcome.
     if is_unknown(reported):
         result.metadata.update(orbit_state=str(TaskState.UNKNOWN))
         return
     report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
     will_retry = _will_retry(result, ctx, options, report)
     state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
-    # `reported is error` if the task raised one of the SDK's own exceptions.
     error_class: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
         state, error_class = _STOPPED[ctx.cancel_reason]

@@ -1,10 +1,14 @@
 """Finds the failed calls of the *watched* tasks, those that have `on_failure`, and enqueues their follow-up tasks.
 
-Orbit records an ending for a task that fails there. A call that Orbit refused has only its outbox entry. Such an entry
-can be canceled afterwards, and `is_refusal_reported` then prevents a second follow-up task.
+Each failure takes one of two paths:
 
-Failed entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored. It
-stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
+- If Orbit has the task, it records an ending, which `_follow_task` handles. That includes an accepted tombstone.
+- Otherwise the entry stays REFUSED, and `_follow_entry` handles it. Orbit has refused either the call or its tombstone.
+
+A refused call can be canceled afterwards. Its `is_refusal_reported` then keeps both paths from following it up again.
+
+Refused entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored.
+It stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
 late. So this process remembers which recent entries it has handled.
 """
 
@@ -36,12 +40,15 @@ from orbit_sdk.tasks.follow_ups import ON_FAILURE, Cause
 OVERLAP = timedelta(hours=2)
 PAUSE_RATIO = 100  # A search may read all canceled entries, so the next one waits this many times as long as it took.
 PAUSE_SECONDS_MAX = 60.0
-# The rows of `FeedPosition` with lower primary keys are unused cursors of releases before 2.0.
+# `FeedPosition` is named after the feed cursors that releases before 2.0 kept there, under lower primary keys.
 _POSITION_IDS_FROM = 2**34
 
 
 class FailedTasks:
-    """`watched` returns the names of the watched tasks, and `follow` enqueues a follow-up task."""
+    """`watched` returns the names of the watched tasks.
+
+    `follow` enqueues a follow-up task, or returns False if this process does not know the failed task.
+    """
 
     def __init__(
         self, client: OrbitClient, alias: str, watched: Callable[[], Collection[str]], follow: Callable[[Cause], bool]
@@ -101,7 +108,7 @@ class FailedTasks:
 
 
 def check_outbox_database() -> None:
-    """Raise DatabaseError if no follow-up task can be written at present."""
+    """Raise DatabaseError in an outage, so that it is not taken for the error of one follow-up task."""
     OutboxEntry.objects.using(entries.database()).filter(pk=0).exists()
 
 
@@ -117,7 +124,7 @@ def _entry_of_canceled(cause: Cause) -> OutboxEntry | None:
 
 def _cause_of(entry: OutboxEntry, restored: RestoredEntries) -> Cause:
     request, reference = decode(entry.request), entries.reference_of(entry.key)
-    is_canceled = entry.has_ended_canceled
+    is_canceled = entry.has_ended_canceled  # A cancel that Orbit did not permit counts as a refusal.
     return Cause(
         option=ON_FAILURE,
         # An entry can be resent and refused again, and each refusal gets a follow-up task of its own.
@@ -140,7 +147,7 @@ class FailedEntries:
         self._since: dict[str, datetime] = {}
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)
-        self._due_at = 0.0  # by the monotonic clock
+        self._due_at = 0.0
 
     @property
     def is_due(self) -> bool:

@@ -43,7 +43,7 @@ from orbit_sdk.worker.outcomes import Fail, Report, failure
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 STEPS_MAX = 1000  # as on a server
-# The results of the calls that the running workflow and its descendants have made, by their keys.
+# The results of the running workflow's calls, and its descendants', by key.
 _workflow_results: ContextVar[dict[str, ImmediateResult] | None] = ContextVar("orbit_immediate_calls", default=None)
 
 

@@ -23,7 +23,7 @@ def patch_test_backends() -> None:
     if ImmediateBackend.task_class is OrbitTask:
         return
     check_django()
-    convert_return_values(immediate, _converted)  # in place of Django's `normalize_json`
+    convert_return_values(immediate, _converted)  # replaces `normalize_json`
     enqueue_in_dummy = partialmethod(_enqueue_in_dummy, DummyBackend.enqueue)
     for backend, enqueue in ((ImmediateBackend, _enqueue_immediately), (DummyBackend, enqueue_in_dummy)):
         backend.task_class = OrbitTask

@@ -16,7 +16,7 @@ from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 _log = logging.getLogger("orbit_sdk.tasks")
 FAILURE_SECONDS = 5.0  # after an error
 STANDBY_SECONDS = 1.0  # while another process holds the job's lease
-DENIED_SECONDS = 300.0  # after Orbit has denied permission
+DENIED_SECONDS = 300.0
 
 
 def poll(
@@ -56,8 +56,7 @@ def poll(
 
 
 def in_turn(lease: SharedJobLease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
-    """Call `check` unless this process is a *standby*: another one holds `lease`. Return the seconds to wait."""
-    # A standby reads the lease every time, to see whether it is free.
+    """Call `check` unless another process holds `lease`. Return the seconds to wait."""
     lease.refresh(at_once=lease.is_standby)
     if lease.is_standby:
         return min(standby_seconds, lease.seconds_until_due)

@@ -68,7 +68,7 @@ class RecordPruner:
                 yield from self._delete(old_records.filter(queue_id=queue_id, handler=handler), queue_id, handler)
 
     def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
-        """Stop at the first batch in which a record may still belong to a task in Orbit."""
+        """Delete the records in batches, oldest first, until one may still belong to a task in Orbit."""
         while True:
             batch = dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE])
             if not batch:
@@ -93,7 +93,7 @@ def _written_databases() -> list[str]:
     if router.allow_migrate_model(DEFAULT_DB_ALIAS, CompletionRecord):
         aliases.add(DEFAULT_DB_ALIAS)
     for project in map(ProjectTasks, orbit_backends()):
-        # `atomic` can be the alias of a database. Its other values drop out below.
+        # `atomic` can be a database's alias. Its other values drop out below.
         aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
         aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
         aliases.update(options.atomic for library in project.libraries for options in library.options)

@@ -67,10 +67,10 @@ class DjangoStepValues(StepValues):
 
 
 def storable(types: CallTypes, value: Any) -> Any:
-    """Raises Fail, not retryable, if Orbit cannot store the value."""
+    """Return a task's return value as JSON. Raises Fail, not retryable, if Orbit cannot store it."""
     converted = normalized(types.stored_result(value))
-    # Readers convert a wrapped value back to its declared type. A Decimal is valid JSON and is not wrapped, so it needs
-    # a mark, or they would get a plain number.
+    # Readers restore the declared type of a value that was *wrapped* to make it JSON. A Decimal is valid JSON and is
+    # not wrapped, so it needs a mark, or they would get a plain number.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
     # The report is built only to find out whether the value can be sent.

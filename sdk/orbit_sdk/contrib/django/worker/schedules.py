@@ -36,7 +36,7 @@ def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSyn
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
-    # The schedules of the project's Apps belong to the first Orbit backend.
+    # The schedules of Apps belong to the main backend.
     timezone = settings.TIME_ZONE or "UTC"
     schedules: list[TaskPlan] = []
     for path, task in project.tasks.items():

@@ -51,7 +51,7 @@ POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
 class ProjectService:
-    """`warn` receives messages for the operator. Close `client` after use."""
+    """The worker and the jobs of one backend. `warn` receives messages for the operator. Close `client` after use."""
 
     def __init__(self, alias: str, warn: Callable[[str], None], libraries: list[TaskLibrary] | None = None) -> None:
         self._alias = alias
@@ -96,7 +96,7 @@ class ProjectService:
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]
-        # With `--burst`, `Burst` calls the relay instead.
+        # A burst calls the relay itself.
         if has_relay and not is_burst:
             relay = self._relay()
             lease_name = f"relay:{destination_of(self._alias)}"
@@ -105,7 +105,10 @@ class ProjectService:
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
-        """The command may exit before a job's next turn, so the `Burst` does the jobs' remaining work as `chores`."""
+        """Return the job that ends a burst.
+
+        The command may exit before the other jobs' next turn, so this one finishes their work, as `chores`.
+        """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
         # These bring a library's own records up to date. `Burst` also runs them between tasks.
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
@@ -123,7 +126,7 @@ class ProjectService:
         if has_relay:
             relay = self._relay()
             burst.send = partial(with_database, BurstOutbox(relay, self._alias).send)
-            burst.finish = partial(with_database, relay.erase_ended)  # erases the arguments of ended sensitive tasks
+            burst.finish = partial(with_database, relay.erase_ended)
         return burst
 
     def _follow_ups(self, *, has_relay: bool = False) -> FollowUps:
@@ -134,7 +137,6 @@ class ProjectService:
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
     def may_relay(self) -> bool:
-        # Orbit would refuse the outbox's entries if the credential cannot submit tasks.
         actions = self.client.credentials.actions  # empty if there is no credentials file
         if actions and "tasks:submit" not in actions:
             self._warn("this worker does not send the outbox, because its credential lacks tasks:submit")
@@ -144,9 +146,7 @@ class ProjectService:
     def create_worker(
         self, only_queues: Sequence[str], *, wait_seconds: float = math.inf, **options: Any
     ) -> ExtensibleWorker:
-        """Wait up to `wait_seconds` for Orbit, because a worker needs the ids of its queues. No `only_queues` means
-        all.
-        """
+        """Wait up to `wait_seconds` for Orbit, which has the ids of the queues. Without `only_queues`, serve all."""
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
 
         def create() -> ExtensibleWorker:
@@ -211,7 +211,8 @@ class ProjectService:
         with ExitStack() as stack:
             for library in self._tasks.libraries:
                 stack.enter_context(library.serving(worker, self.client))
-                # `follow` cannot run in a supervisor, because the project's hooks need a worker's process.
+                # `follow` updates the library's records. It runs here, because the project's hooks need a worker's
+                # process.
                 if not is_burst:
                     update_records = partial(library.follow, self.client)
                     stack.enter_context(in_background(update_records, on_failure=worker.drain))

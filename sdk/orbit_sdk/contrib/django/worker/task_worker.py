@@ -45,7 +45,7 @@ class ProjectTasks:
         # Several modules may import one App.
         self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
-        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}  # by module path
+        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}
 
     @property
     def apps(self) -> list[App]:
@@ -85,7 +85,7 @@ class ProjectTasks:
         register(handlers, self.backend.alias)
         for app in self._apps.values():
             app.register(handlers)
-            list(follow_ups.signature_warnings(app))  # It raises ConfigError for an option that names no task.
+            list(follow_ups.signature_warnings(app))  # raises ConfigError for an unknown task
         for library in self.libraries:
             library.register(handlers)
 
@@ -97,7 +97,6 @@ def discover(alias: str) -> dict[str, DjangoTask]:
 
 
 def register(handlers: Handlers, alias: str) -> None:
-    """Add the Django tasks of a backend to `handlers`. Raises ConfigError."""
     # Loading the middleware here reports an invalid setting together with its alias.
     load_middleware(orbit_backend(alias).options.get("MIDDLEWARE", ()), f"TASKS[{alias!r}]: MIDDLEWARE")
     for task in discover(alias).values():
@@ -149,7 +148,7 @@ class TaskLibrary(Protocol):
 
     @property
     def queues(self) -> set[str]:
-        """The names of the queues that the library's tasks use."""
+        """The names of the library's queues."""
 
     @property
     def options(self) -> list[TaskOptions]:
@@ -164,7 +163,7 @@ class TaskLibrary(Protocol):
     def register(self, handlers: Handlers) -> None: ...
 
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
-        """Return a context for the run of each worker."""
+        """Wrap the run of each worker."""
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
         """Keep the library's own records up to date. This is a background job of each worker."""
@@ -185,7 +184,7 @@ def libraries_of(alias: str) -> list[TaskLibrary]:
 
 
 def follow_up_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:
-    wanted = getattr(options_of(task, backend), option)  # a task, its dotted path or None
+    wanted = getattr(options_of(task, backend), option)
     if wanted is None:
         return None
     follow_up = known_task(wanted) if isinstance(wanted, str) else wanted

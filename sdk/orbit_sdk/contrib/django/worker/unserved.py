@@ -78,12 +78,13 @@ class UnservedTasks:
         self._worker = worker
         self._alias = alias
         self._libraries = {library.version: library for library in libraries_of(alias)}
-        # The unread rest of a pass over the backlog, or None between two passes.
+        # The unread rest of a pass, or None between passes.
         self._backlog: Iterator[TaskSummary] | None = None
-        self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
+        self._samples: dict[_Kind, list[str]] = {}  # the ids examined in this pass
         self._reported: set[str] = set()  # the ids of sampled tasks that no worker can run; they are examined once
         self._reported_kinds: set[_Kind] = set()
-        # The usual job for follow-up tasks may run in a supervisor, which has not imported the adopted tasks.
+        # The adopted tasks, by option. This job follows them up, because the usual one may run in a supervisor, which
+        # has not imported them.
         self._names: dict[str, set[str]] = {"on_failure": set(), "on_settled": set()}
         self._follow_ups = FollowUps(client, alias, self._names.__getitem__)
 
@@ -109,9 +110,7 @@ class UnservedTasks:
         self._adopt_active_library_queues()
 
     def _adopt_active_library_queues(self) -> None:
-        """The backlog does not show a queue with running or postponed tasks if another process has taken its READY
-        ones.
-        """
+        """Serve the queues in which a library's tasks are running or postponed, which the backlog does not show."""
         for library in self._libraries.values():
             for queue_id in library.active_queue_ids(self._client):
                 if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
@@ -177,7 +176,6 @@ class UnservedTasks:
             if is_enqueued or self._is_own_child(row):
                 self._adopt(row)
                 return
-            # If the worker has the handler of a library's task, only the queue is missing.
             if library is not None and self._worker.handlers.get(row.handler, row.handler_version) is not None:
                 self._worker.announce(row.queue_id)
                 _log.warning("This worker is reconnecting to serve the undeclared queue %s.", self._queue_name(row))
@@ -231,7 +229,7 @@ class UnservedTasks:
         """Whether this worker's backend should run the task. Its declared backend does, unless only others accept the
         queue.
         """
-        accepting = []  # A backend that lists no queues accepts all.
+        accepting = []
         for alias, backend in orbit_backends().items():
             shares_orbit = destination_of(alias) == destination_of(self._alias)
             if shares_orbit and (not backend.queues or queue in backend.queues):

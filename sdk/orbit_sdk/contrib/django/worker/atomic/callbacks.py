@@ -53,7 +53,7 @@ _CAN_BE_LOST = (
 
 UNKNOWN = object()  # a value that only running the function would give
 _NULL = object()  # the NULL that the interpreter pushes next to a callee
-# These are names of instructions. Those in _LOADS and _COMPUTING are prefixes.
+# Names of instructions. Those in _LOADS and _COMPUTING are prefixes.
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
@@ -70,7 +70,7 @@ class Callbacks:
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._connection = connection
-        self._start = len(commit_hooks(connection))  # Callbacks before this position belong to the caller.
+        self._start = len(commit_hooks(connection))  # Earlier callbacks are the caller's.
         self._after_commit: list[Callback] = []
         self._postponed = PostponedRows(ctx, connection.alias)
         self.published: list[Published] = []
@@ -293,7 +293,7 @@ def _variables(function: FunctionType, *, with_defaults: bool) -> Mapping[str, o
     code = function.__code__
     own = dict.fromkeys(code.co_varnames + code.co_freevars, UNKNOWN)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # The variable has no value.
+        with suppress(ValueError):  # The variable is unbound.
             own[name] = cell.cell_contents
     if with_defaults:
         parameters = code.co_varnames[: code.co_argcount]

@@ -33,7 +33,7 @@ _WRITE = re.compile(
     re.I | re.S,
 )
 _REPEATABLE_WRITERS = ("logging", "django.core.cache.backends.db")  # modules whose writes do no harm twice
-# The prefixes of the tables to which enqueueing writes.
+# The prefixes of the tables to which enqueueing writes, which is allowed.
 _QUEUE_TABLES = ("orbit_outbox_", "orbit_celery_", "django_celery_results_")
 _CODE = "WRITE_OUTSIDE_TRANSACTION"
 _ENQUEUED_IN_THREAD = "another thread has written to the outbox, which a rollback of the atomic work does not undo"
@@ -49,7 +49,7 @@ _OTHER_DATABASE = (
 
 @contextmanager
 def refusing_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Make each write outside the connection's transaction raise Fail, and the block too."""
+    """Make each write outside the transaction raise Fail. The block fails even if it catches that."""
     _watch_other_threads()
     for thread_connection in connections.all(initialized_only=True):
         _watch(thread_connection)
@@ -59,7 +59,7 @@ def refusing_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[N
             yield
     finally:
         guard.close()
-    if guard.refusal is not None:  # The error was caught, or is in a future that nobody has read.
+    if guard.refusal is not None:
         raise Fail(_CODE, guard.refusal)
 
 

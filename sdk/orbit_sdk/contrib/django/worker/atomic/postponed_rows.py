@@ -35,7 +35,7 @@ _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote 
 
 
 class PostponedRows:
-    """The rows of one transaction, in one `_CallbackRows` for each early callback."""
+    """The rows of one transaction, by early callback."""
 
     def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx

@@ -65,8 +65,6 @@ class ProjectRecords:
 
 
 class _Completion:
-    """The record of one task or step, as one attempt uses it."""
-
     def __init__(self, work: AtomicWork) -> None:
         assert work.ctx.task.origin is not None  # noqa: S101 (every offer has one)
         # The origin identifies the work across replays: a digest, and the time at which Orbit first accepted it.
@@ -178,7 +176,7 @@ class _Completion:
     def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:
         """Read the record, because only the commit's reply may have been lost."""
         try:
-            return self.read_or_fence(token - 1)  # It fences only the attempts before this one.
+            return self.read_or_fence(token - 1)
         except (RecordUnavailable, DatabaseError) as lookup_error:
             raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
 

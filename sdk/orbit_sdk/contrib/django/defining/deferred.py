@@ -37,7 +37,6 @@ class DeferredRead:
     """Calls `read` once, on first use, and keeps its values.
 
     A task can access a deferred field at any point, even where a query is not safe. `read` then runs in another thread.
-    An access during the read itself gets its value from `defaults`.
     """
 
     def __init__(self, read: Callable[[], Values], defaults: Values) -> None:
@@ -69,7 +68,7 @@ class DeferredRead:
             try:
                 return thread.submit(self._read).result()
             finally:
-                thread.submit(connections.close_all)  # It closes the connections that the new thread has opened.
+                thread.submit(connections.close_all)
 
 
 def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead) -> None:

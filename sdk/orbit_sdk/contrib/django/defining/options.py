@@ -85,7 +85,7 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask) -> TaskOptions:
-    """A default that conflicts with another option, or needs one that is not set, is left out without an error."""
+    """Complete the options. A default that conflicts with another option, or needs one that is not set, is left out."""
     usable = defaults.given()
     if not usable:
         return options

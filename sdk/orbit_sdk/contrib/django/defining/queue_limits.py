@@ -117,7 +117,6 @@ def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
             break
         except RevisionConflict:  # Another instance or an operator has just changed it.
             queue = client.get_queue(queue.queue_id)
-    # `queue` still has the values from before the update.
     return [f"{name} from {_text(getattr(queue, name))} to {_text(limit)}" for name, limit in changes.items()]
 
 

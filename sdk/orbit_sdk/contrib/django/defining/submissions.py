@@ -157,7 +157,7 @@ def orbit_priority(priority: int, policy: Policy | None) -> int:
 
 def possible_levels(priority: int) -> list[int]:
     """Return every level that a stored task with this priority can have, whichever process or release enqueued it."""
-    linear = round(priority * AGED_PRIORITY_MAX / 100)  # the mapping of earlier releases
+    linear = round(priority * AGED_PRIORITY_MAX / 100)
     current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
     # Earlier releases used `linear` under STRICT, and otherwise raised it to at least 0.
     return list(dict.fromkeys([max(0, linear), linear, *current]))

@@ -111,7 +111,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             options = own_options(self)
             if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
                 raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
-        # Validation has turned these lists into tuples, which keep the task hashable.
+        # Validation has made these tuples, which keep the task hashable.
         object.__setattr__(self, "retry_on", options.retry_on)
         object.__setattr__(self, "aliases", options.aliases)
         object.__setattr__(self, "schedule", options.schedule)

@@ -1,10 +1,10 @@
 """Activates a task's tenant for code that runs outside the task's middleware, such as a signal's receivers.
 
-Only the item of `MIDDLEWARE` that activates tenants is entered, because the others time or report attempts. A process
-finds it once, by entering each item until `CURRENT_TENANT` returns the tenant. The item gets a `_TenantContext` in
-place of the task's context, which is the argument `attempt` if a task is running.
+A project activates tenants in an item of `MIDDLEWARE`. Only that item is entered here, because the others time or
+report attempts. A process finds it once, by entering each item until `CURRENT_TENANT` returns the tenant.
 
-`in_thread_pools` activates the tenant for the functions that its block passes to thread pools.
+An item expects a task's context, and gets a `_TenantContext` instead. If a task is running, the argument `attempt` is
+its real context, which supplies the other attributes.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ lazy from orbit_sdk.worker.handling.context import Context
 Activation = Callable[[], AbstractContextManager[None]]
 
 _of_attempt: ContextVar[Activation] = ContextVar("orbit_tenant_activation", default=nullcontext)
-_positions: dict[str, int] = {}  # of the item that activates tenants, by the text of MIDDLEWARE
+_positions: dict[str, int] = {}  # the position of the item that activates tenants, by the text of MIDDLEWARE
 
 
 class _NeedsAttempt(AttributeError):
@@ -65,6 +65,7 @@ def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object =
 
 
 def in_thread_pools(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> AbstractContextManager[None]:
+    """Activate the tenant for the functions that the block passes to thread pools."""
     if tenant is None or settings.get("CURRENT_TENANT") is None:
         return nullcontext()
     activation = partial(activated, settings, tenant, attempt)

@@ -38,7 +38,7 @@ class _WithoutTenant(Scope):
         return tuple(tags)
 
     def submission(self, submission: SubmitTask) -> SubmitTask:
-        self.tags(submission.tags)  # This only validates them.
+        self.tags(submission.tags)  # only to validate
         return submission
 
 
@@ -47,7 +47,7 @@ class _FollowUp:
     """The idempotency key and the tags that Orbit gives a follow-up task. They get no prefix."""
 
     key: str  # The server recognizes a follow-up task by the form of its idempotency key.
-    tags: Collection[str]  # those of the task that it follows
+    tags: Collection[str]  # those of its cause
 
 
 @dataclass(frozen=True)

@@ -98,7 +98,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    known_tasks: ClassVar[dict[tuple[str, str], DjangoTask]] = DECLARED_TASKS  # by backend alias and module path
+    known_tasks: ClassVar[dict[tuple[str, str], DjangoTask]] = DECLARED_TASKS
 
     # -- Set-up
 

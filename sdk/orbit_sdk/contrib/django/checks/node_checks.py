@@ -50,7 +50,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     # This runs only with `--deploy`, because importing the server's libraries would delay every command.
     for alias, backend in orbit_backends().items():
-        with suppress(ConfigError):  # `check_nodes` reports these errors, and also a server of another version.
+        with suppress(ConfigError):  # `check_nodes` reports these errors, and a version mismatch.
             require_platform()
             node = node_options(backend.options)
             if node is None or not node.is_embedded or _version_of(node) != VERSION:

@@ -27,7 +27,7 @@ _REMOVE_TABLES = (
 )
 
 _APP_LABELS = ("orbit_outbox", "orbit_celery")
-_UNICODE_SETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030", "binary")  # They can store every character.
+_UNICODE_SETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030", "binary")
 _COLUMNS = (
     "SELECT DISTINCT table_name, character_set_name FROM information_schema.columns"
     " WHERE table_schema = DATABASE() AND table_name LIKE 'orbit%'"

@@ -1,8 +1,6 @@
-"""Registers Orbit's system checks for `manage.py check`.
+"""Registers Orbit's system checks.
 
-The worker is imported lazily, because a web process does not need it.
-
-A mistake is reported only once, so a check may skip an error that another one reports.
+The worker is imported lazily, because a web process does not need it. A check may skip an error that another reports.
 """
 
 import os
@@ -235,7 +233,7 @@ def _check_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
-    builders: list[tuple[str, Callable[[], object]]] = []  # each schedule's name, and the call that converts it
+    builders: list[tuple[str, Callable[[], object]]] = []
     for path, task in project.tasks.items():
         for schedule in options_of(task, project.backend).named_schedules:
             builders.append((f"{path}:{schedule.name}", partial(project.backend.plan_of, task, schedule, policy=None)))
@@ -302,7 +300,7 @@ def check_links(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         try:
             advice = advice_for_links(backend.options, alias)
         except ConfigError:
-            continue  # The options are invalid, which the system check E020 reports.
+            continue  # E020 reports it.
         if advice:
             problem = "the mail to ADMINS cannot link to Orbit's admin site in this project."
             yield Warning(f"TASKS[{alias!r}]: {problem}", hint=advice, id="orbit_sdk.W032")

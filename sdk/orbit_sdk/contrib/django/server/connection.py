@@ -44,7 +44,7 @@ def development_credentials() -> Path:
 
 
 def shared_outbox_marker() -> Path:
-    """Return the file that exists once the development server has found that another server uses the outbox."""
+    """The file exists once another server is known to use the outbox."""
     return development_folder() / "shared-outbox"
 
 

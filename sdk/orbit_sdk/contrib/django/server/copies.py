@@ -28,7 +28,7 @@ if TYPE_CHECKING:  # Backends are imported before models are.
 class ProjectGuard:
     def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
-        self._has_seen_fingerprint = False  # also true if this guard has written it
+        self._has_seen_fingerprint = False
         self._passed_at = -math.inf
 
     def require_original(self) -> None:
@@ -59,7 +59,7 @@ class ProjectGuard:
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
     def objection(self) -> str:
-        """Return why no task may run on this database, or an empty string."""
+        """Return why no task may run on this database, or ""."""
         return self.refusal() if self.is_copy() else ""
 
     def refusal(self) -> str:
@@ -75,7 +75,7 @@ class ProjectGuard:
         return f"{refusal}.\nIf you have restored a backup, use `manage.py orbit_recover` before any task runs"
 
     def confirm(self) -> None:
-        """Make a copy an original of its own, without the addresses of the original's Orbit servers."""
+        """Make a copy an original of its own, and delete the addresses of the original's Orbit servers."""
         if self.is_copy():
             with transaction.atomic(using=self._using):
                 apps.get_model("orbit_outbox", "NodeAddress").objects.using(self._using).delete()
@@ -105,7 +105,8 @@ class ProjectGuard:
         stored, current = Fingerprint.from_json(row.fingerprint), self._current()
         if current.is_copy_of(stored):
             raise ConfigError(self.refusal())
-        # Otherwise a failover now and a new secret key later would together look like a copy.
+        # A changed server or key is added to the fingerprint. Otherwise a failover now and a new secret key later would
+        # together look like a copy.
         updated = current.added_to(stored)
         if updated != stored:
             self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=updated.to_json())

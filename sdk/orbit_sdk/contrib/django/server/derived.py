@@ -66,7 +66,7 @@ def derived_database() -> DerivedDatabase:
     database_settings = connections[alias].settings_dict
     name = str(database_settings["NAME"] or "")
     setting, engine = "ENGINE", database_settings["ENGINE"]
-    if engine == "django_tenants.postgresql_backend":  # This backend connects through another, which is checked.
+    if engine == "django_tenants.postgresql_backend":  # It connects through another backend.
         setting, engine = "ORIGINAL_BACKEND", getattr(settings, "ORIGINAL_BACKEND", "django.db.backends.postgresql")
     if engine not in _ENGINES:
         raise cannot_derive(alias, f"Orbit does not know the {setting} {engine!r}")

@@ -116,7 +116,6 @@ class DevelopmentNode:
         _update_credentials(url=self.url)
 
     def server_command(self) -> tuple[list[str], dict[str, str]]:
-        """Return the program and the environment for `manage.py orbit_server`."""
         if not development_credentials().exists():
             raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
         # The stack ends an installer that `_server` has started, if this is interrupted.

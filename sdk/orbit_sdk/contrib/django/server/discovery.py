@@ -3,8 +3,11 @@
 Each `manage.py orbit` keeps its embedded server's address in the table `NodeAddress`. The rows' times come from the
 database's clock, so the clocks of the machines need not agree.
 
-`NodeTransport` reads the addresses for every request, and a *following* transport caches them. `node_finder` serves a
-worker's connection, and `following_transport` its background jobs. Both return None if the URL is fixed.
+Unless the URL is fixed, the addresses are read in one of these ways:
+
+- `NodeTransport`, for a backend's client, reads them for every request. A *following* transport caches them instead.
+- `ProjectNodes` makes following transports for the clients that the project creates itself.
+- `following_transport` makes one for a worker's background jobs, and `node_finder` serves the worker's WebSocket.
 """
 
 import asyncio
@@ -81,12 +84,12 @@ def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
 
 
 def known_url(node: NodeOptions) -> str:
-    """Return the URL that is known without a query, or an empty string."""
+    """Return the fixed URL, which needs no query, or ""."""
     return own_url(node) or node.url
 
 
 def own_url(node: NodeOptions) -> str:
-    """Return the URL of the server that this process or its parent runs, or an empty string."""
+    """Return the URL of the server that this process or its parent runs, or ""."""
     own_nodes: dict[str, str] = json.loads(os.environ.get(OWN_NODE_VARIABLE, "{}"))
     return own_nodes.get(node.name, "")
 
@@ -159,7 +162,7 @@ class NodeTransport:
 
 
 class ProjectNodes:
-    """Finds the servers for the project's own clients and workers, in any thread, in or outside a transaction."""
+    """Finds the servers from any thread, in or outside a transaction."""
 
     def __init__(self, node: NodeOptions) -> None:
         self._node = node
@@ -262,7 +265,7 @@ def _read_urls_in_worker(node: NodeOptions) -> list[str]:
 
 
 def _read_in_thread(node: NodeOptions) -> list[str]:
-    """Another thread reads, so that the caller keeps no connection."""
+    """Read the addresses in another thread, so that the caller keeps no connection."""
 
     def read() -> list[str]:
         try:
@@ -306,7 +309,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
     def heartbeat() -> None:
         guard_connections()
         while True:
-            is_last = stopping.is_set()  # The last pass deletes the row.
+            is_last = stopping.is_set()
             with job_connection.borrowed(), own_statements():
                 _write(identity, is_listed=not is_last and is_ready())
             release_connections()
@@ -328,7 +331,9 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
 
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
-    """On SQLite, regular writes could make the project's transactions fail with "database is locked". So the heartbeat
+    """Record a heartbeat, or remove the address.
+
+    On SQLite, regular writes could make the project's transactions fail with "database is locked". So the heartbeat
     touches a file there, and the row gets a time far in the future.
     """
     own_row = _addresses().filter(**identity)
@@ -344,7 +349,7 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
             _store(identity, seen_at=Now() + ROW_LIFETIME)
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
-        connections.close_all()  # The next heartbeat reconnects.
+        connections.close_all()  # so that the next heartbeat reconnects
 
 
 def _store(identity: dict[str, str], *, seen_at: Expression) -> None:

@@ -109,7 +109,7 @@ class DevelopmentGuard(ProjectGuard):
         if self._destination != destination_of(self._alias):  # The marker file has been created or deleted since.
             return "the development server's part of the outbox has changed; restart this command"
         if not self._may_take_others_work():
-            return super().objection()  # This refuses only a copy.
+            return super().objection()
         if self.is_copy():
             detail = "The project's database is also a copy, so they may repeat the work of the original"
         else:

@@ -1,7 +1,8 @@
 """Records which Orbit database a project uses, and refuses any other until someone confirms the change.
 
 A second database would fire every schedule again, and would not know the tasks that wait in the first. Copies and
-restored backups can repeat work, so they are refused too. The project *adopts* the first database that it meets.
+restored backups can repeat work, so they are refused too. The project *adopts* the first database that it meets, in a
+`NodeDatabase` row. `ProjectGuard` makes the corresponding check of the project's own database.
 
 A starting server gets `last_sent` and `outbox`, reports what it finds in its database, and waits for `admit`.
 """
@@ -28,7 +29,7 @@ from orbit_sdk.states import ENDS
 from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
-# The last entry may lack the newest task id: entries are not sent in order, and unique calls share an older id.
+# This many entries are searched for the newest task id: they are not sent in order, and unique calls share older ids.
 RECENT_ENTRIES = 1000
 _RESTORED = (
     "Orbit's database does not know a task that the outbox has sent. Either the task went to another server, such as "
@@ -50,7 +51,7 @@ class DatabaseGuard:
         self._backend_option = "" if alias == "default" else f" --backend {alias}"
         self._namespace = namespace
         self._stop = stop
-        self._admitted_id = ""  # empty before this command's first server
+        self._admitted_id = ""
         self._lock = threading.Lock()
 
     @own_statements()
@@ -75,7 +76,10 @@ class DatabaseGuard:
 
     @own_statements()
     def outbox(self) -> dict[str, str | bool]:
-        """Describe the outbox for the server, which refuses a namespace that has another one."""
+        """Describe the outbox for the server, which refuses a namespace that has another one.
+
+        `is_new` means that the project has no record of having used the namespace, or only a copied one.
+        """
         project = ProjectGuard()
         try:
             is_new = project.is_copy() or not _databases().filter(namespace=self._namespace).exists()
@@ -89,7 +93,10 @@ class DatabaseGuard:
     def admit(
         self, database_id: str, is_copy: bool = False, is_restored: bool = False, obstacles: Sequence[str] = ()
     ) -> None:
-        """Raise ConfigError unless a starting server with these findings may serve this database."""
+        """Raise ConfigError unless a starting server may serve its database.
+
+        The arguments are its findings about that database. `is_restored` means that it lacks the task from `last_sent`.
+        """
         is_restart_on_same_database = database_id == self._admitted_id and not is_copy
         if is_restart_on_same_database:
             if obstacles:  # The worker can use another server meanwhile, so the command keeps running.
@@ -136,19 +143,19 @@ class DatabaseGuard:
         project = ProjectGuard()
         rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
-        # A refused project adopts no database yet, unless a confirmation will need the row.
+        # A project that is about to be refused adopts no database, unless it needs the row to confirm a copy or backup.
         confirmation_needs_row = is_copy or is_restored
         is_project_refused = bool(obstacles) or is_project_copy
         if confirmation_needs_row or not is_project_refused:
             _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
         row = rows.first()
-        # Each objection maps to what a confirmation would allow.
+        # Each objection maps to what a confirmation would allow, which completes the sentence "To …, run".
         objections = {_PROJECT_COPY: "send the copied outbox"} if is_project_copy else {}
         if row is not None:
             objections |= _objections(row, database_id, is_copy, is_restored)
         if not objections:
             if not obstacles:
-                project.require_original()  # This passes here, and stores or updates the project's fingerprint.
+                project.require_original()  # stores or updates the project's fingerprint
             return self._listed(obstacles)
 
         rows.update(refused_id=database_id)  # Only this ID can now be confirmed.
@@ -230,6 +237,7 @@ def _not_ready(error: DatabaseError) -> ConfigError:
 
 
 def left_in_development() -> set[str]:
+    """Return the IDs of the development server's tasks, and warn if some are unfinished."""
     path = development_folder().absolute() / DATABASE_FILE
     if not path.exists():
         return set()

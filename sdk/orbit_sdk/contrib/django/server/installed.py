@@ -26,7 +26,7 @@ _SERVER = ("-P", "-m", "orbit_project.command")
 _VALIDATOR = ("-P", "-m", "orbit_project.config")
 _LIBRARY_CHECK = ("-P", "-c", "import orbit_project.serving.sockets.library_hooks as hooks; hooks.require_hooks()")
 _LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
-# The loopback address that reaches a server on every interface.
+# The loopback address of each wildcard.
 _WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (nothing is bound here)
 
 # With these, the server would load the project's settings, or write among the project's metrics.
@@ -135,7 +135,7 @@ def _bracketed(host: str) -> str:
 def _python(node: NodeOptions) -> str:
     if node.python is None:
         return sys.executable
-    server_version(node.python)  # called only to raise if the server is missing
+    server_version(node.python)  # raises if the server is missing
     # `orbit_install` switches the link `bin`. Resolve it, so that a running server keeps its own installation.
     return str(node.python.parent.resolve() / node.python.name)
 

@@ -113,7 +113,7 @@ def _in_served_language(path: str) -> str:
     # Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`.
     root, code = get_script_prefix(), settings.LANGUAGE_CODE
     if path.startswith(f"{root}{code}/"):
-        with suppress(LookupError):  # LANGUAGES has no such language, which Django's own check reports.
+        with suppress(LookupError):  # Django's own check reports the unknown language.
             return root + get_supported_language_variant(code) + path.removeprefix(root + code)
     return path
 

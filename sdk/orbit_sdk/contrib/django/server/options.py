@@ -216,7 +216,7 @@ def _bind(text: str) -> tuple[str, int]:
 
 def _url(text: str) -> str:
     try:
-        # `Credentials` is built only because it validates and normalizes the URL.
+        # `Credentials` validates and normalizes the URL.
         return Credentials(url=text, token="unused").url if text else ""  # noqa: S106
     except ConfigError:
         rule = "must be an http or https URL, such as https://orbit.example.com"
@@ -256,7 +256,7 @@ def _server_settings(given: object) -> dict[str, str]:
 
 
 def hide_secret_settings() -> None:
-    """Hide the secrets in TASKS, and the settings and environment variables that they were taken from."""
+    """Hide the secrets in TASKS, and the settings and environment variables that contain them."""
     tasks = getattr(settings, "TASKS", None)
     backends = tasks.values() if isinstance(tasks, Mapping) else ()
     secrets: list[Secret] = []

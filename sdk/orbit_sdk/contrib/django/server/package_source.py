@@ -129,7 +129,7 @@ def _at_url(url: str) -> ServerSource:
 
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
-    """Return the source in a repository or an archive of one, where the server is in the parent of the SDK's folder."""
+    """In a repository or its archive, the server is in the parent of the SDK's folder."""
     if not PurePosixPath(sdk_directory).name:
         raise NoServerSource(f"{url} contains only the SDK")
     parent = PurePosixPath(sdk_directory).parent
@@ -166,7 +166,7 @@ def install_server(python: Path, requirement: str) -> None:
     objection = objection_to_python(python)
     if objection:
         raise ConfigError(objection)
-    folder = python.parents[1].resolve()  # `python` is FOLDER/bin/python.
+    folder = python.parents[1].resolve()
     with _owning(folder):
         current, build = folder / "current", folder / f"build-{uuid.uuid4().hex[:8]}"
         previous = current.resolve()

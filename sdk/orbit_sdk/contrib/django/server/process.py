@@ -3,7 +3,7 @@
 The child's standard input is its link, over which the two processes exchange lines:
 
 1. This process sends the setup, as JSON.
-2. The child reports its migrations, any obstacles, and the ID of its database.
+2. The child reports its migrations, any obstacles, and its database: the ID, and whether it is a copy or was restored.
 3. This process checks that database, and admits the child with an empty line.
 4. The child reports `ready`, and serves until the link is shut down or this process dies.
 
@@ -39,7 +39,7 @@ OUTPUT_SECONDS_MAX = 10.0
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
 LOAD_SECONDS_MAX = 300.0  # until the first heartbeat, which follows the child's imports and precedes its migrations
 
-INTERVAL_SECONDS = 2.0
+INTERVAL_SECONDS = 2.0  # between two messages about migrations
 
 
 class NodeDidNotStart(ConfigError):
@@ -55,7 +55,7 @@ class NodeProcess:
 
     The child writes to `log`, by default this process's standard error. The callbacks run in other threads:
 
-    - `admit` gets the arguments of `DatabaseGuard.admit` before a child serves, and raises ConfigError to refuse it.
+    - `admit(database_id, is_copy, is_restored, obstacles)` raises ConfigError to keep a child from serving.
     - `report` gets messages about the progress of migrations.
     - `on_login_refused` gets the message of a database that keeps refusing a server that has been ready.
     - `on_output` gets each line of standard error, in place of `log`.
@@ -81,7 +81,7 @@ class NodeProcess:
             **setup,
             "listener": listener.fileno(),
             "parent": os.getpid(),
-            # Without these, an older server in NODE["PYTHON"] would serve a database that was not admitted.
+            # An older server in NODE["PYTHON"] waits for admission, and sends its obstacles, only if asked to.
             "reports": True,
             "obstacles": True,
         }
@@ -123,7 +123,7 @@ class NodeProcess:
             return
         self._stopping.set()
         with self._ready_child_lock:
-            if self._ready_child is not None:  # The supervising thread may be blocked until the next report.
+            if self._ready_child is not None:  # The supervising thread may be blocked until the next line.
                 self._ready_child.ask_to_stop()
         if self._thread.is_alive():
             self._thread.join()
@@ -199,7 +199,7 @@ class NodeProcess:
     def _watch(self, child: Child) -> None:
         progress = MigrationProgress(self._report)
         obstacles: list[str] = []
-        with suppress(ConnectionError):  # The child has exited, and its status is reported.
+        with suppress(ConnectionError):  # The child has exited.
             child.link.sendall(json.dumps({**self._setup, "restart": self._has_been_ready}).encode() + b"\n")
             for line in self._reports(child):
                 progress.follow(line)
@@ -220,7 +220,7 @@ class NodeProcess:
                         self._on_login_refused(json.loads(line.partition(" ")[2]))
 
     def _reports(self, child: Child) -> Iterator[str]:
-        """Raises _NodeHangs after killing a silent child."""
+        """Yield the child's lines. Raises _NodeHangs after killing a silent child."""
         partial_line = ""
         silent_seconds_max = LOAD_SECONDS_MAX
         while not self._stopping.is_set() and child.poll() is None:
@@ -273,9 +273,7 @@ class MigrationProgress:
         self._quiet_until = 0.0
 
     def follow(self, line: str) -> None:
-        """Report the current migration, at most once in INTERVAL_SECONDS. A later heartbeat line triggers a delayed
-        report.
-        """
+        """Report the current migration, at most once in INTERVAL_SECONDS. Any later line triggers a delayed report."""
         match line.split():
             case ["migrating", number, total, name]:
                 self._unreported = f"migrating Orbit's database: {number} of {total} ({name})"

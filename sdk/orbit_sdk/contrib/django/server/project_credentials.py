@@ -14,7 +14,7 @@ from orbit_sdk.credentials import Credentials
 
 
 def main_credentials() -> Credentials | None:
-    """Return None if only the environment can name the main backend's server."""
+    """Return the main backend's credentials, or None if the settings name no server."""
     backend = main_backend()
     # With DEBUG, a backend whose OPTIONS name no server can still use the development server.
     if backend is None or not (is_in_options(backend.options) or settings.DEBUG):
@@ -27,5 +27,5 @@ def project_credentials(options: Mapping[str, Any]) -> Credentials:
     node = node_options(options)
     if node is None:
         return find_credentials(options)
-    # Without a query, the URL is only a guess. A client asks `nodes` for the running servers later.
+    # Without a query for the running servers, the URL is only a guess. A client asks `nodes` for them later.
     return DiscoveredCredentials(**vars(configured_credentials(node)), nodes=ProjectNodes(node))

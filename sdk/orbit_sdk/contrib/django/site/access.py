@@ -32,7 +32,7 @@ def role_of(request: HttpRequest) -> Role | None:
 
 
 def refusing_admin_site(request: HttpRequest) -> AdminSite | None:
-    """Return the project's admin site if the user is staff and it refuses them, as for lack of a second factor."""
+    """Return the project's admin site if the user is staff and it refuses them."""
     if not getattr(request.user, "is_staff", False):
         return None
     site = _admin_site(getattr(request, "urlconf", None)) or _admin_site(None)

@@ -54,7 +54,7 @@ SHOWN_FROM = "_shown_from"
 _log = logging.getLogger("orbit_sdk.tasks")
 _TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # UUIDv7: 12 digits of milliseconds since the epoch
 _CLOCK_SKEW = timedelta(seconds=1)
-# The second, larger read finds an entry that waited in a backlog.
+# How many entries `_by_time` reads. The second, larger read finds one that waited in a backlog.
 _PROBE_SIZES = (200, 10_000)
 
 
@@ -73,7 +73,7 @@ class Scope:
 
 
 class OutboxChangeList(ChangeList):
-    """The template shows `notice` and `notice_links` above the list."""
+    """The template shows `notice` and `notice_links`."""
 
     def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
         self._request = request
@@ -230,7 +230,7 @@ def _is_small_outbox() -> bool:
 
 def _selected_ids(request: HttpRequest) -> list[int]:
     """Return the entries that the user has ticked for an action. They may have left the scope since."""
-    # Django sets `select_across` if the action is for all matches, and not only for the ticked ones.
+    # `select_across` means that the action is for all matches.
     if request.POST.get("select_across", "0") != "0":
         return []
     return [_entry_id(text) for text in request.POST.getlist(ACTION_CHECKBOX_NAME)]
@@ -252,7 +252,7 @@ def all_entries() -> QuerySet[OutboxEntry]:
 
 
 def in_state(state: str) -> QuerySet[OutboxEntry]:
-    """Return the entries in a state, in the order of the index `orbit_outbox_due`."""
+    """The order is that of the index `orbit_outbox_due`."""
     return all_entries().filter(state=state).order_by("next_attempt_at", "id")
 
 

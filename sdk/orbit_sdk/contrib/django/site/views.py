@@ -33,7 +33,7 @@ lazy from orbit_sdk.contrib.django.site.nodes import Unavailable, send
 _TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], libraries={"i18n": "django.templatetags.i18n"})
 
 
-@csrf_exempt  # The server checks its own token, and compares the request's origin with the signed one.
+@csrf_exempt  # The server checks its own token, and compares the request's origin with the one in `Login`.
 @login_not_required  # The view handles anonymous users itself, even if LOGIN_URL leads nowhere.
 @sensitive_variables()
 @sensitive_post_parameters()
@@ -48,16 +48,17 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     if role is None:
         reason = _("You are logged in as %(user)s. Orbit requires an active account with one of these permissions:")
         return _notice(request, 403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
+    # The project's admin site may ask more of its staff, such as a second factor.
     if (admin_site := refusing_admin_site(request)) is not None:
         return _ask_to_log_in(request, _login_url_of(request, admin_site.name))
-    address = stripped_prefix(request) + request.path
+    address = stripped_prefix(request) + request.path  # as the browser sees it
     if not path:
         return HttpResponseRedirect(quote(address) + "admin/")
     # `path` is appended to the server's URL. Refuse anything that could be normalized into a different path there.
     has_dot_segment = not {".", ".."}.isdisjoint(path.split("/"))
     if not path.isprintable() or "\\" in path or has_dot_segment:
         raise Http404
-    prefix = address.removesuffix(path).rstrip("/")  # where the project has mounted the site, such as /orbit
+    prefix = address.removesuffix(path).rstrip("/")  # the mount, such as /orbit
     time_zone = get_current_timezone_name() if settings.TIME_ZONE else "UTC"
     login = Login(str(request.user.pk), name, role, prefix, browser_origin(request), time_zone)
     try:

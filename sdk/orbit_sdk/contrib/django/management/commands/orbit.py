@@ -121,7 +121,7 @@ class Command(ServiceCommand):
         else:
             node = self.run_node(options)
         with (
-            # If the worker gets stuck, `restarting_when_stuck` replaces this process with a new run of the command.
+            # If the worker gets stuck, this replaces the process with a new run of the command.
             restarting_when_stuck(command_line()) if is_program else nullcontext(),
             self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
             serving_health(options["health_addr"]) as health,
@@ -193,7 +193,7 @@ class Command(ServiceCommand):
                 _treat_sighup_as_sigterm()
             status = run_reloading(command_line(), project_folder(), {}, is_service=True)
         if status:
-            sys.exit(status if status > 0 else 128 - status)  # A negative status is a signal. Report it as shells do.
+            sys.exit(status if status > 0 else 128 - status)  # Report a signal as shells do.
 
     def _run_reloading_with_development_node(self, alias: str) -> None:
         guard_connections()
@@ -214,11 +214,11 @@ class Command(ServiceCommand):
 
     @contextmanager
     def _development_node(self, alias: str) -> Iterator[dict[str, str]]:
-        """Run a development server during the block, which gets the environment variables that lead to it."""
+        """Run a development server, and yield the environment variables that lead to it."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         guard = development_guard(alias)
-        admit_worker(guard)  # It raises ConfigError if the development server must not take this database's tasks.
+        admit_worker(guard)
         notice = guard.notice()
         if notice:
             self._warn(notice)
@@ -257,7 +257,7 @@ class Command(ServiceCommand):
     ) -> None:
         """Run the background jobs, and either the worker or the supervisor, which drains if a job keeps failing."""
         with service.client:
-            # This raises ConfigError for a database that Orbit must not take tasks from, such as a copy of production.
+            # This refuses a database such as a copy of production.
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.

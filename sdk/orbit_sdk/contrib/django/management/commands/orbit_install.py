@@ -49,7 +49,7 @@ class Command(BaseCommand):
             raise CommandError(f'cannot write the environment of NODE["PYTHON"]: {error}', returncode=2) from None
 
     def _install(self, alias: str, location: str | None, extras: list[str]) -> None:
-        """Install the server, or raise one ConfigError that lists every obstacle."""
+        """Raises one ConfigError that lists every obstacle."""
         backend = orbit_backends().get(alias)
         if backend is None:
             raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")

@@ -75,7 +75,7 @@ class Command(ServiceCommand):
                 using=options["database"],
                 batch=options["batch"],
                 backend=options["backend"],
-                before_round=guard.require_original,  # It raises ConfigError if the database is a copy.
+                before_round=guard.require_original,  # It refuses a copied database.
             )
             if options["retry_refused"]:
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
@@ -83,7 +83,7 @@ class Command(ServiceCommand):
                 with own_statements():
                     self._send_due(relay, retention, signals)
             else:
-                # This job ends the command if its settings no longer lead to a usable database, so that it restarts.
+                # This job ends the command, for a restart, if its settings no longer lead to a usable database.
                 watch = DatabaseWatch(options["database"])
                 self._keep_sending(relay, watch, options["interval"], retention, health, signals)
 

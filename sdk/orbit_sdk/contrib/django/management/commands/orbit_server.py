@@ -34,7 +34,7 @@ class Command(DatabaseCommand):
 
     def handle(self, *args: Any, backend: str, server_arguments: list[str], **options: Any) -> None:
         try:
-            require_platform()  # It raises ConfigError on Windows.
+            require_platform()
             server, environ = _server_command(backend, server_arguments)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None

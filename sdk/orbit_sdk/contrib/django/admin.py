@@ -1,7 +1,9 @@
 """Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries.
 
-An entry's own `state` only says whether it was sent, so `_annotate` asks Orbit about the tasks of the current page. To
-stay fast in a large outbox, the list covers only a *scope* (see `site/outbox_list.py`).
+An entry's own `state` only says whether it was sent, so `_annotate` asks Orbit about the tasks of the current page.
+
+A large outbox would be slow to list, so the list covers only a *scope*: a range of entries, one state, or exact
+matches.
 """
 
 from collections.abc import Iterable, Iterator
@@ -67,6 +69,7 @@ TASK_STATES = {
 
 
 def _hides_arguments(request: str) -> bool:
+    """Whether the request is a Celery message whose arguments must not be shown."""
     try:
         return MESSAGE_MARK in request and hides_arguments(encode_text(outbox.decode_request(request).payload))
     except InvalidRequest:  # A damaged message cannot be checked, so its arguments count as hidden.
@@ -101,10 +104,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     change_list_template = "orbit_outbox/change_list.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[OutboxEntry]:
-        """Return the entries, without those that have secret arguments if the URL filters by the field `request`."""
         # Read from the primary, because `send_again` writes to the database that an entry came from.
         entries: QuerySet[OutboxEntry] = super().get_queryset(request).using(outbox.database())
-        # A lookup such as `?request__contains=` would reveal sensitive arguments piece by piece.
+        # A lookup such as `?request__contains=` would reveal secret arguments piece by piece, so such entries are
+        # hidden.
         if any(name.partition("__")[0] == "request" for name in request.GET):
             # A Celery message may have hidden arguments, unless its text has the mark which says that it has none.
             may_hide = Q(request__contains=MESSAGE_MARK) & ~Q(request__contains=SHOWN_MARK)
@@ -116,12 +119,12 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     ) -> tuple[QuerySet[OutboxEntry], bool]:
         matches, may_have_duplicates = super().get_search_results(request, queryset, search_term)
         reference = search_term.strip().lower()
-        if is_id(reference):  # A result ID is the reference of an entry's key.
+        if is_id(reference):
             matches |= queryset & outbox.with_reference(reference)
         return matches, may_have_duplicates
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        # The template links to each mounted admin site of Orbit. `role_of` is None for a user who may not open them.
+        # `role_of` is None for a user who may not open Orbit's admin sites.
         sites = {mount.alias: mount.path for mount in mounts()} if role_of(request) else {}
         return super().changelist_view(request, {"orbit_sites": sites, **(extra_context or {})})
 
@@ -160,8 +163,9 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     def _count_unique_calls(
         self, request: HttpRequest, entries: list[OutboxEntry], scope: outbox_list.Scope | None
     ) -> None:
-        """Several calls of a `unique` task can share one task. `task_id` has no index, so only a part of a large outbox
-        is counted, and `may_have_more_calls` then says that the number may be too low.
+        """Note in each entry how many calls share its `unique` task.
+
+        `task_id` has no index, so only a part of a large outbox is counted, which `may_have_more_calls` then says.
         """
         if not entries:
             return
@@ -191,7 +195,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     def task(self, entry: OutboxEntry) -> str:
         try:
             return outbox.decode_request(entry.request).handler
-        except InvalidRequest:  # The relay refuses such an entry and stores the reason, which these pages must show.
+        except InvalidRequest:  # The page must still show why the relay refused it.
             return self.get_empty_value_display()
 
     @admin.display(description=_("task state"))

@@ -1,4 +1,4 @@
-"""The Django app: the outbox's table, its admin page, the system checks and the management commands."""
+"""The Django app's configuration."""
 
 from typing import Any
 

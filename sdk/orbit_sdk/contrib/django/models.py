@@ -1,7 +1,6 @@
 """Defines Orbit's tables in the project's database.
 
-The outbox stores submissions, cancels and signals, which are committed together with the project's own data. A *relay*
-sends them to Orbit afterwards. The other tables are the bookkeeping of the project's workers.
+The outbox stores submissions, cancels and signals. The other tables are the bookkeeping of the project's workers.
 """
 
 from datetime import datetime
@@ -200,7 +199,7 @@ class OutboxCommand(models.Model):
             models.CheckConstraint(
                 name="orbit_command_state_fits_action",
                 condition=models.Q(state__in=["PENDING", "REFUSED"], action__in=["CANCEL", "SIGNAL", "SCHEDULE"])
-                | models.Q(state="DEFERRED", action__in=["ERASE", "SCHEDULE"]),  # See `old_rows` for the latter.
+                | models.Q(state="DEFERRED", action__in=["ERASE", "SCHEDULE"]),  # 1.10.0 writes the latter.
             )
         ]
 

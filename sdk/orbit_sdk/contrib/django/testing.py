@@ -37,7 +37,7 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
         ran_in_round = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += ran_in_round
         if not follow_ups.run_once() and not relayed and not ran_in_round:
-            UnknownTasks(orbit).check()  # This logs the tasks that were left UNKNOWN.
+            UnknownTasks(orbit).check()
             return ran
 
 

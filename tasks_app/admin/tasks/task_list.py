@@ -256,7 +256,8 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
 
 
 def _possible_states(request: HttpRequest) -> set[str]:
-    params = request.GET
+    # A repeated parameter matches any of its values, so it is not used to rule out states.
+    params = {name: values[0] for name, values in request.GET.lists() if len(values) == 1}
     if params.get("attention"):
         return {TaskState.FAILED if params["attention"] == "DEAD" else TaskState.UNKNOWN}
     if params.get("state__exact"):

@@ -197,3 +197,11 @@ def test_the_list_of_each_state_offers_only_what_can_work(world: World, operator
 def test_a_replayed_task_is_offered_no_action(world: World, operator):
     world.retried()
     assert offered(operator, state__exact="FAILED") == set()
+
+
+def test_a_list_of_several_states_and_pages_offers_the_actions_of_each_state(world: World, operator, monkeypatch):
+    monkeypatch.setattr(TaskList, "list_per_page", 1)
+    world.retried()
+
+    assert "replay" in offered(operator, state__exact=["FAILED", "SCHEDULED"])
+    assert "cancel" in offered(operator, state__exact=["SCHEDULED", "FAILED"])

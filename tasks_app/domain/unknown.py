@@ -235,7 +235,7 @@ def resolve_together(
     crash_points.point("reconcile.committed")
 
 
-def resolve_many(
+def resolve_in_bulk(
     principal: Principal, task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor
 ) -> None:
     """Resolves one task of a selection, even if it is not ordinary. Idempotent."""

@@ -260,7 +260,9 @@ class Reconcile(SelectiveVerb):
 
     def apply(self, principal: Principal, batch: Selection, is_over: IsOver) -> Report:
         ((task_id, revision),) = _revisions(batch).items()
-        unknown.resolve_many(principal, task_id, self.decision, revision=revision, reason=self.reason, actor=self.actor)
+        unknown.resolve_in_bulk(
+            principal, task_id, self.decision, revision=revision, reason=self.reason, actor=self.actor
+        )
         return Report({task_id: None})
 
     def apply_together(self, principal: Principal, batch: Selection) -> Mapping[str, Result]:

@@ -81,7 +81,7 @@ def test_an_operators_retry_does_not_override_a_cancel(tenant: Tenant):
     f.cancel(tenant, selected)
     f.reconcile(tenant, single, Decision.RETRY)
     revision = f.row(selected).revision
-    unknown.resolve_many(
+    unknown.resolve_in_bulk(
         tenant.principal, f.id_of(selected), Decision.RETRY, revision=revision, reason="not done", actor=SYSTEM
     )
     assert (f.state(single), f.state(selected)) == (S.CANCELED, S.CANCELED)

@@ -44,7 +44,7 @@ _NO_LEASE: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_unti
 
 
 class IllegalMove(Exception):
-    """A transition that the table of states does not allow. It is a bug in the caller, never a bad request."""
+    """A bug in the caller, never a bad request."""
 
 
 class StaleGuard(Exception):
@@ -87,8 +87,8 @@ class Ledger:
         self._resources = resource_keys.Changes()
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
-        self._ended: list[Ended] = []
-        self._failed: list[str] = []  # for the watches of failures
+        self._ended: list[Ended] = []  # for metrics and the log
+        self._failed: list[str] = []  # for `on_failure`
         self._no_longer_unknown: list[str] = []
         self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
         self._tag_rows: dict[str, dict[str, Any]] = {}
@@ -155,7 +155,7 @@ class Ledger:
             self._note_waiting_for_resource_key(task)
 
     def postpone(self, task: TaskRow, *, until: int) -> None:
-        """Hides a READY task from claims. A sweep calls `requeue_yielded` when the time is over."""
+        """Hides a READY task from claims, as after a yield. A sweep calls `requeue_yielded` at `until`."""
         if task.state is not TaskState.READY:
             raise IllegalMove(f"{task.state} cannot be postponed")
         self.note(task, changes={"lane": Lane.YIELDED.value, "visible_at": until})
@@ -171,6 +171,7 @@ class Ledger:
         self._hint_work_added(task)
 
     def count_retry(self, task: TaskRow) -> None:
+        """Counts a retry that has no event of its own."""
         self._counted.append(_CountedEvent(EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
 
     def also(self, sql: str, params: Sequence[Any]) -> None:
@@ -268,7 +269,7 @@ class Ledger:
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
 
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
-        """Sends the writes. Keys can need further round trips: they are read under their lock after the tasks move."""
+        """Sends the writes. Resource keys need further round trips: they are locked and read after the tasks move."""
         if self._resources:
             self._check_guards(self.tx.script(writes))
             self.keys.note_opened(self._resources.update_permits(self.tx))
@@ -395,10 +396,12 @@ class Ledger:
             self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
         if task.parent_task_id is not None:
             self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
+        # A task that a debounced call replaced has not failed.
         if to in states.REPLAYABLE and not columns.get("superseded_by"):
             self._failed.append(task.task_id)
 
     def _erase_if_sensitive(self, task: TaskRow) -> None:
+        """Schedules the erasure of an ended task's payload."""
         if task.is_sensitive:
             self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
 

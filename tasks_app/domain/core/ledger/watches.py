@@ -1,8 +1,8 @@
 """Records the endings that workers follow up, and keeps each until one of them confirms it.
 
 A FAILURE is for `on_failure`, a SETTLEMENT (the end of a reconciled task) for `on_settled`, and CELERY for Celery's
-results. Failures are recorded only for a handler that has a *watch*, a row that expires unless a worker renews it. The
-other kinds are always recorded (docs/internals/decisions/workflows.md).
+results. A handler's *watch* is a row that expires unless a worker keeps asking for its endings. Only failures need one
+to be recorded (docs/internals/decisions/workflows.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -105,6 +105,7 @@ def _renew(namespace_id: str, handlers: Collection[str], column: str, expires_at
 
 
 def awaits_on_settled(task_id: str, now_us: int) -> bool:
+    """Whether a watching worker has yet to confirm the task's settlement, and so needs its payload."""
     settlement = Ending.objects.filter(task_id=task_id, kind=EndingKind.SETTLEMENT.value).first()
     if settlement is None:
         return False
@@ -129,11 +130,12 @@ def confirm(principal: Principal, ending_ids: Collection[str]) -> None:
 
 
 def forget_failure(task_id: str) -> None:
+    """A failure's ID is that of its task."""
     Ending.objects.filter(pk=task_id).delete()
 
 
 def record_statements(tx: Tx, events: Sequence[tuple[EventRow, int]], failed_ids: Collection[str]) -> list[Query]:
-    """The statements must run after the update of the tasks."""
+    """Records the endings. The statements must run after the update of the tasks."""
     statements = [_record_failures(tx, failed_ids)] if failed_ids else []
     rows = [
         (e.event_id, e.namespace_id, kind.value, handler_ref, e.task_id, e.queue_id, e.state, e.revision, e.type)

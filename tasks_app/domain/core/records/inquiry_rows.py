@@ -62,7 +62,7 @@ class Declarations:
         self._rows = rows
 
     def of(self, row: TaskRow) -> Declaration:
-        """Returns whether the task's attempt is atomic or can be reconciled. Neither applies while a step is open."""
+        """A task with an open step counts as neither atomic nor reconcilable."""
         attempt = self._by_attempt.get(row.attempt_id)
         return UNDECLARED if attempt is None or row.steps == Steps.OPEN else attempt.declaration
 

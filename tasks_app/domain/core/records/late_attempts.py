@@ -59,11 +59,12 @@ def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
 
 
 def _follows_late_attempts(task: TaskRow) -> bool:
+    """Whether anything may have to wait for its late attempt."""
     return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.keeps_place
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """A delayed renewal cannot undo this."""
+    """Marks an attempt as ended without an outcome. A delayed renewal cannot undo that."""
     return "UPDATE orbit_attempt SET has_ended = TRUE WHERE attempt_id = %s", [attempt_id]
 
 
@@ -78,6 +79,7 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
+    """Returns the IDs of the tasks whose earlier run is still reported."""
     by_last_run = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
     reported = [attempt for attempt in _last_if_lost(by_last_run) if is_still_reported(attempt, tx.now_us)]
     return {by_last_run[attempt.task_id].task_id for attempt in reported}
@@ -124,6 +126,7 @@ def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def may_still_act(task_ids: Collection[str]) -> set[str]:
+    """Returns the tasks that have a reported attempt or an open inquiry."""
     if not task_ids:
         return set()
     inquiries = with_ids(Inquiry, task_ids).filter(due_at__isnull=False, task__state=TaskState.UNKNOWN)

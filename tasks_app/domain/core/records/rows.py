@@ -111,7 +111,7 @@ class TaskRow:
 
     @property
     def granted_until(self) -> int:
-        """The end of the worker's time. If the task `keeps_place`, this can precede `lease_until`."""
+        """If the task `keeps_place`, this can precede `lease_until`."""
         lease_until = self.lease_until or 0
         lease_may_pass_limits = self.state is TaskState.RUNNING and self.keeps_place
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
@@ -120,7 +120,7 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= now_us
 
     def has_lease(self, now_us: int) -> bool:
-        """Whether the lease is valid. An expired one is not, even before a sweep has processed it."""
+        """An expired lease does not count, even before a sweep has processed it."""
         return self.lease_until is not None and self.lease_until > now_us
 
     def yield_has_ended(self, now_us: int) -> bool:
@@ -156,7 +156,7 @@ def from_columns(values: Sequence[object]) -> TaskRow:
 
 
 def lock(tx: Tx, task_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, TaskRow]:
-    """Locks tasks in the order of their ids. Those that do not exist, or were skipped, are left out."""
+    """Locks tasks in ID order, and leaves out missing or skipped ones."""
     rows = tx.rows(*_lock_query(tx, task_ids, skip_locked)) if task_ids else []
     return {values[0]: from_columns(values) for values in rows}
 

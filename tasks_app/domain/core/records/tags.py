@@ -1,7 +1,7 @@
 """Finds the tasks with a tag, and records their final states in its index (docs/internals/decisions/keys.md).
 
-`orbit_task_tag` has one row for each tag of a task. Its `final_state` is `NOT_ENDED` until the task ends. A *seek* is a
-range of that index, as FROM and WHERE clauses.
+`orbit_task_tag` has one row for each tag of a task. Its `final_state` is `NOT_ENDED` until the task ends. `seeks` gives
+ranges of that index, as FROM and WHERE clauses.
 """
 
 from collections.abc import Collection, Mapping, Sequence

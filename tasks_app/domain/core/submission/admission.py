@@ -100,7 +100,8 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         submission = candidate.submission
         if submission.key in new_by_key or submission.key in snapshot.merges.unique_keys.joined:
             break
-        # Debounce groups need no such check: they have one queue, whose quota refuses the next call too.
+        # It must not overtake a refused submission. A debounce group needs no such check, because the quota of its only
+        # queue refuses the next call too.
         is_in_sequence = submission.request.sequence_key is not None
         if is_in_sequence and sequence_places.follows_refusal(submission, refused_with_unused_key):
             break
@@ -118,7 +119,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 submission = replace(submission, after_insert=accepted.after_insert)
             proposed = NewTask(submission, accepted.task, accepted.canceled_by)
             new = _task_to_insert(tx, snapshot, proposed, added_by_queue)
-            if new is None:  # It fits only if the earlier candidates do not commit, so a later call decides.
+            if new is None:
                 break
             snapshot.merges.add(new, accepted.receipt)
             new_by_key[submission.key] = new
@@ -141,8 +142,7 @@ def _task_to_insert(tx: Tx, snapshot: Snapshot, new: NewTask, added_by_queue: Co
         added = added_by_queue[task.queue_id], added_by_queue.total()
         if _quota_error(snapshot, submission, *added) is not None:
             return None
-        # The tasks behind its ancestors in a sequence do not count against it, so the counter updates must not refuse
-        # it.
+        # If it fits only with its sequence room, the counter updates must not refuse it.
         if snapshot.queues[task.queue_id].quota_error(*added) is not None:
             submission = replace(submission, uses_sequence_room=True)
         added_by_queue[task.queue_id] += 1
@@ -205,7 +205,8 @@ def _quota_error(
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
     """Passes on the mark of the submitting task, if that may have run before a restore."""
     if submission.request.restore_token is not None:
-        # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
+        # The token is a recovery's time, and becomes the task's fencing token. It must not be in the future, because a
+        # later recovery marks only the tasks with lower tokens.
         token = min(int(submission.request.restore_token), tx.now_us)
         return replace(submission, restored_at=max(token, submission.restored_at))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")

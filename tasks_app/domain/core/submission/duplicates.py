@@ -120,7 +120,7 @@ def find_receipt(
 
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """Send `lock_queries` first, so that the read waits for another request's uncommitted record."""
+    """Send `lock_queries` first."""
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (
@@ -133,7 +133,7 @@ def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequenc
 
 
 def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) -> bool:
-    """Returns whether one of these keys has been committed since `records_query`, which locks no absent key."""
+    """Reads the keys again, because `records_query` locks no absent key."""
     if not submissions or tx.dialect.has_single_writer:
         return False
     records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)

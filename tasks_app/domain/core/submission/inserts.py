@@ -47,7 +47,7 @@ class _Rows(NamedTuple):
 
 
 def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
-    """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks."""
+    """Also cancels the debounced tasks that they replace."""
     all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
     ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
     principal = snapshot.principal
@@ -73,8 +73,7 @@ def _forbids_immediate_claim(new: NewTask) -> bool:
 def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], refs: Refs) -> list[TaskRow]:
     tx, principal = ledger.tx, snapshot.principal
     snapshot.merges.debounce_groups.store(tx)
-    # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
-    # precede `_rows_of`.
+    # This makes SCHEDULED the tasks that are not first in their sequence, so it must precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
     rows = [_rows_of(tx, snapshot, new, refs) for new in new_tasks]
     related = _related_inserts(principal, rows, new_tasks)
@@ -238,7 +237,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str,
         "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
         "attempts": 0,
         "losses": 0,
-        "fencing_token": submission.restored_at,
+        "fencing_token": submission.restored_at,  # A recovery's time is above every token from before it.
         "restored_at": submission.restored_at or None,
         "yields": 0,
         "yieldable": True,

@@ -1,7 +1,4 @@
-"""Registers handlers and resource keys, which tasks refer to by an integer, their *ref*.
-
-Their rows are created on first use in a transaction of their own, never in the one that needs them.
-"""
+"""Registers handlers and resource keys on first use, in a separate transaction, never in the one that needs them."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

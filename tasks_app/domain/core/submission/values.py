@@ -17,6 +17,8 @@ from tasks_app.states import Action
 
 
 class IfHeld(Enum):
+    """What a submission does if its unique key is held."""
+
     JOIN = auto()
     REFUSE = auto()
     # It adds its task and takes the key. This is for a task that had the key before a restore erased that task.
@@ -25,10 +27,7 @@ class IfHeld(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A request to accept one task.
-
-    Submissions can share a transaction only if they have the same `operation`, and none has a `before_insert` hook.
-    """
+    """Submissions can share a transaction only if they have one `operation`, and none has a `before_insert` hook."""
 
     key: str
     request: SubmitRequest
@@ -51,13 +50,13 @@ class Submission:
     # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None
     after_insert: Callable[[Tx, TaskView], None] | None = None
-    handler_ref: int | None = None  # overrides the handler's integer ID, for a replay that inherits recorded steps
-    restored_at: int = 0  # 0, or the time of a recovery, which marks that the task may have run before the restore
+    handler_ref: int | None = None  # overrides the handler's ref, for a replay that inherits recorded steps
+    restored_at: int = 0  # the time of the recovery that marks the task, or 0
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
-    uses_sequence_room: bool = False  # It fits its quota only if the tasks that wait behind its ancestors do not count.
+    uses_sequence_room: bool = False  # It fits its quota only with its sequence room.
     # Set in a batch if an earlier item of its sequence was refused. Unless it is a duplicate, it gets this error.
     earlier_refusal: OrbitError | None = None
 
@@ -100,10 +99,7 @@ Outcome = Accepted | OrbitError
 
 
 class Candidate(NamedTuple):
-    """A submission, with the validation error that was found before the transaction began, if any.
-
-    The error is reported later, because a duplicate gets its receipt even if the request is no longer valid.
-    """
+    """The error is reported later, because a duplicate gets its receipt even if the request is no longer valid."""
 
     submission: Submission
     validation_error: OrbitError | None

@@ -44,7 +44,7 @@ class BatchSelector:
         self._failing_tasks: FailureBackoff[DueTask] = FailureBackoff("task")
         self._failing_applications: FailureBackoff[str] = FailureBackoff("application")
         self._locked: dict[DueTask, float] = {}  # the busy tasks, and until when to skip them
-        self.last = ""
+        self.last = ""  # the application after which the next batch continues
         # The applications whose tasks were due or nearly due at the last sweep, each with its earliest `wake_at`.
         self.expected: Sequence[tuple[str, int]] = ()
         self.next_due_at = math.inf  # the first of those times that is still ahead, in monotonic seconds
@@ -72,7 +72,7 @@ class BatchSelector:
         return Batch(due, more=reached_a_limit or len(selected) < len(waiting))
 
     def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
-        """Splits a batch so that rows that failed before are tried separately, after the others."""
+        """They are tried after the others."""
         healthy: list[DueTask] = []
         failed_by_application: dict[str, list[DueTask]] = defaultdict(list)
         for task in due:

@@ -38,7 +38,7 @@ Part = Sequence[DueTask]
 
 @dataclass(frozen=True, slots=True)
 class Swept:
-    """How many rows were due, and how many of them changed. If `more` is set, sweep again immediately."""
+    """`seen` counts the due rows. If `more` is set, sweep again immediately."""
 
     seen: int
     changed: int
@@ -95,8 +95,8 @@ def _apply_due_transition(
 ) -> bool:
     """Applies what is due to one locked task, or returns False if nothing is due any more.
 
-    `due_since` is when a postponed or throttled task was first due. `next_check_at` is set while a canceled task with
-    the same unique key is still running.
+    `due_since` is when a task was first due, if its worker or Orbit has delayed it since. `next_check_at` is set while
+    a canceled task with the same unique key is still running.
     """
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
@@ -123,7 +123,7 @@ def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, next_ch
     elif next_check_at is not None:
         ledger.note(row, changes={"available_at": next_check_at})
     elif due_since is not None:
-        # The task's time in the queue counts from when it was first due, and so includes the time it was held back.
+        # The task's time in the queue includes that delay.
         ledger.move(row, TaskState.READY, changes={"available_at": due_since})
     else:
         ledger.move(row, TaskState.READY)

@@ -130,7 +130,7 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
         counted_keys = _always_counted(queue)
         counts = next(remaining) if counted_keys else []
         if queue_id not in queue_columns:
-            continue  # It was deleted before its deferred changes were written.
+            continue  # The queue was deleted after these changes were deferred.
 
         has_keys, clock, keyless_turn, *defaults = queue_columns[queue_id]
         idle_gates = key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings)
@@ -239,7 +239,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
 
 
 def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
-    """Spends the transaction's starts. The gate's counts already include the claimed tasks."""
+    """Spends the transaction's starts, or raises KeyLimit. The gate already counts the claimed tasks."""
     budget = gate.budget
     if change.starts and budget is not None:
         level = budget.level_now(now_us) - change.starts * budget.per_us

@@ -25,7 +25,7 @@ class Group(NamedTuple):
 class KeyChange:
     groups: set[Group] = field(default_factory=set)  # those that gained a claimable task
     may_be_empty: bool = False  # a group may have lost its last task
-    slots: int = 0
+    slots: int = 0  # the change in its slots
     slots_written: int = 0  # the part of `slots` that has been written to the task rows already
     claimed: int = 0
     starts: int = 0
@@ -94,7 +94,7 @@ class KeyChanges:
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         round_robin = self._round_robins.get(queue_id)
-        # Without a copy, the clock is worked out when the changes are written.
+        # Without a copy, the clock is worked out at the write.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
         self.queues[queue_id].turns.append(served)
         if key is not None:

@@ -106,6 +106,7 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 
 def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
+    """Selects each queue, whether any of its keys has a limit or a pause, and whether a changed key has."""
     selects, params = [], []
     for queue_id, queue in changes.queues.items():
         is_affected = "FALSE"

@@ -31,12 +31,11 @@ _COLUMNS: Final = "t.tier, t.dispatch_at, t.available_at, t.task_id, t.fairness_
 
 class _KeysWithTasks(NamedTuple):
     first: FirstKeys
-    contenders: list[Contender]  # The tasks without a key count as one.
+    contenders: list[Contender]
     tasks: dict[Key, list[Candidate]]
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the candidates of those queues that have fairness keys."""
     reads = []
     for queue_id in sorted(capacity.fairness.queues):
         own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
@@ -68,7 +67,11 @@ def _read_queue(
 
 
 def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
-    """Returns how many of the chosen tasks precede the first that may not be prefetched. None may overtake that one."""
+    """Returns how many of the chosen tasks the worker may take.
+
+    A prefetched task starts regardless of shares, so a *slow* key, whose latest task ran long, could occupy every slot.
+    Once it has one, the claim stops before prefetching its task, and no later task may overtake that.
+    """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
     fairness.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
@@ -110,7 +113,7 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        # `demand` covers the claim itself, so only the spares can need a second read.
+        # The first read covers the claim itself, so only the spares can need a second.
         per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
@@ -133,12 +136,13 @@ def _read_keys_and_tasks(
 def _limits_may_hide_keys(
     usable: Sequence[Backlog], contenders: Mapping[str, Contender], wanted: int, extra_rows: int
 ) -> bool:
-    """Whether the read reached its row limit with too few useful rows. A key has a row for each tier, even if its
-    limits allow fewer tasks.
+    """Whether the read reached its row limit with too few useful rows.
+
+    A key has a row for each tier, even if its limits allow fewer tasks.
     """
     rows = Counter(backlog.key for backlog in usable)
     useful = sum(min(count, contenders[key].allowance or count) for key, count in rows.items())
-    row_limit = 2 * wanted + extra_rows  # as in `_backlogs_query`
+    row_limit = 2 * wanted + extra_rows  # as in `key_index._backlogs_query`
     return useful < wanted and len(usable) >= row_limit
 
 
@@ -206,7 +210,7 @@ def _read_tasks(
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
     for backlog in first.backlogs:
-        if is_scarce(backlog.gate, capacity.remaining):
+        if is_scarce(backlog.gate, capacity.remaining):  # Such a key's tasks must not wait for a slot as RUNNING.
             capacity.limits.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:
         capacity.limits.has_blocked_keys = True
@@ -215,6 +219,7 @@ def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
 
 
 def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Counter[Key], now_us: int) -> None:
+    """Notes when to claim again for the keys whose start rates this claim uses up."""
     for backlog in found:
         budget = backlog.gate.budget
         if budget is not None:

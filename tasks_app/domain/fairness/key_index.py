@@ -32,22 +32,22 @@ _checks_rows_until: dict[str, float] = {}  # by queue, in monotonic seconds; a w
 
 
 class Backlog(NamedTuple):
-    """A row of `orbit_key_backlog`, with its key's gate as it is after this transaction's changes."""
+    """Its `gate` includes this transaction's changes."""
 
     backlog_ref: int | None  # None if this transaction has yet to write the row
     key: str
     group: Group
-    turn: int  # the key's next place in the round robin, on the scale of the queue's clock
+    turn: int
     turn_at: int  # when it got that turn; this breaks ties
     opens_at: int  # `backlogs.OPEN`, or until when the key is closed
     gate: KeyGate
 
 
 class FirstKeys(NamedTuple):
-    clock: int  # how far the round robin has come; a counter, not a time
-    next_opens_at: int | None  # of the closed key that opens first; None if no key is closed
+    clock: int  # a counter, not a time
+    next_opens_at: int | None  # of the closed key that opens first
     backlogs: list[Backlog]
-    keyless: Contender  # The tasks without a key compete as one key, None.
+    keyless: Contender
     keyless_tasks: list[Candidate]
 
 
@@ -71,7 +71,10 @@ def read_first_keys(
     skipped: Collection[tuple[str, Group]],
     extra_rows: int,
 ) -> Read[FirstKeys]:
-    """Returns the keys that could get one of the claim's slots. Each seek reads `extra_rows` more backlogs."""
+    """Returns the keys that could get one of the claim's slots, except the `skipped` backlogs.
+
+    A `Seek` is a lane and handler that the worker takes. Each reads `extra_rows` more backlogs.
+    """
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)

@@ -60,7 +60,7 @@ class LedgerKeys(KeyChanges):
                 change.slots_written = change.slots
 
     def write(self, tx: Tx, task_writes: Sequence[Query], counters: CounterWrites) -> list[int]:
-        """Also runs the other writes. The row counts begin with those of the tasks, and end with the counters'."""
+        """Writes the keys, tasks and counters. The row counts begin with the tasks', and end with the counters'."""
         writes = [*task_writes, *counters.statements]
         # Changes that only reorder keys without limits are kept in memory.
         if deferred.is_possible(tx, self, counters.parts):

@@ -61,6 +61,7 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
 
 
 def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Call) -> bool:
+    """Whether `call` belongs to this inquiry, and the task has not changed since."""
     return (
         inquiry.asked_at is not None
         and inquiry.kind != InquiryKind.RESTORED  # `asking.take` replaces this kind when it first asks.
@@ -79,7 +80,7 @@ def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply
             return _record(tx, inquiry, reply)
         restarts = inquiry.ending is None and row.cancel_requested_at is None and not row.is_past_deadline(tx.now_us)
         if restarts and (_has_canceled_ancestor(row) or not _use_retry(inquiry)):
-            inquiry.due_at = None
+            inquiry.due_at = None  # The task stays UNKNOWN, for an operator.
             return _record(tx, inquiry, reply)
     actor = Actor(ActorKind.CREDENTIAL, respondent.credential_id)
     try:

@@ -29,7 +29,7 @@ from tasks_app.models import Attempt, Inquiry, Step, Task
 from tasks_app.rules.inquiries import Call, Respondent, Subject, backoff
 from tasks_app.states import Action, InquiryKind, TaskState
 
-# How many due inquiries `take` tries. One is not enough, because concurrent calls may have locked the first ones.
+# `take` tries several due inquiries, because concurrent calls may have locked the first ones.
 _CANDIDATES = 16
 
 BATCH_TASKS: Final = 100
@@ -42,7 +42,7 @@ class Question:
     kind: InquiryKind
     about: Offer
     attempt_id: str | None
-    step: str | None  # the name of the open step, if the question is about one
+    step: str | None  # the open step, if any
     step_call: str | None  # JSON text that the worker stored when that step began, for its reconcile function
 
 
@@ -80,7 +80,7 @@ def _due(tx: Tx) -> QuerySet[Inquiry]:
 
 
 def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
-    """A server of a release without inquiries leaves the inquiry open when it reconciles the task."""
+    """Closes an inquiry whose task was reconciled by a server of a release without inquiries."""
     is_untouched_or_canceled = Q(updated_at__lte=inquiry.opened_at) | Q(cancel_requested_at__isnull=False)
     unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
     is_decided = not unchanged.exists()

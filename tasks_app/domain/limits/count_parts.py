@@ -72,6 +72,7 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
 
 
 def eligible_queues(tx: Tx) -> QuerySet[Queue]:
+    """Returns the queues that should have parts."""
     servers = _recently_seen_servers(tx).exclude(state=NodeState.STOPPED)
     has_other_server = Exists(servers.exclude(incarnation=this_process.incarnation))
     return Queue.objects.filter(_IS_UNLIMITED, has_other_server)
@@ -101,6 +102,7 @@ def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def refresh_own_parts(queue_ids: Collection[str]) -> None:
+    """Corrects `this_process`. Unlike `open_own_parts`, it adds parts only to queues that have some."""
     _forget_own_parts(queue_ids)
     run_idempotent_transaction(lambda tx: _add_own_parts(tx, with_parts(lock_queues(tx, queue_ids))))
 
@@ -124,7 +126,7 @@ def _forget_own_parts(queue_ids: Collection[str]) -> None:
 
 
 def fold(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Folds the parts. It skips locked queues and parts, and waits for no lock once it has locked a part."""
+    """Skips locked queues and parts, and waits for no lock once it has locked a part."""
     queues = with_parts(lock_queues(tx, queue_ids, skip_locked=True))
     if not queues:
         return

@@ -1,7 +1,6 @@
-"""Writes holds. A task that *snoozes* (asks to run again later) can pause its queue or fairness key meanwhile.
+"""Writes holds. A hold is a time that claims and starts compare with the clock, so nothing has to end it.
 
-A hold is a time that claims and starts compare with the clock, so nothing has to end it. Like a pause, it does not stop
-a concurrent transaction that has already read the limits.
+Like a pause, it does not stop a concurrent transaction that has already read the limits.
 """
 
 from collections.abc import Collection

@@ -17,7 +17,7 @@ from tasks_app.states import TaskState
 # The unit of the column `tokens` does not depend on the rate, so a changed rate keeps the remaining starts.
 TOKENS_PER_START: Final = 1_000_000
 
-# The SQL below expects `orbit_queue` under the alias `q` and `orbit_fairness_key` under the alias `k`.
+# In SQL, `q` is `orbit_queue` and `k` is `orbit_fairness_key`.
 DEFAULT_COLUMNS: Final = "q.key_max_running, q.key_start_rate_starts, q.key_start_rate_per_ms"
 KEY_COLUMNS: Final = (
     "k.weight, k.paused, k.max_running, k.start_rate_starts, k.start_rate_per_ms, k.tokens, k.tokens_at, k.held_until"

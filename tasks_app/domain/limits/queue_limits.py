@@ -26,7 +26,7 @@ _JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {PAUS
 
 _COLUMNS = ("max_running", "running", "start_rate_starts", "start_rate_per_ms", "start_level", "start_level_at")
 
-# The SQL below expects `orbit_queue` under the alias `q` and `orbit_application` under the alias `a`.
+# In SQL, `q` is `orbit_queue` and `a` is `orbit_application`.
 GATE_COLUMNS = ", ".join(f"{alias}.{column}" for alias in ("q", "a") for column in _COLUMNS)
 # The SQL form of "not paused, and neither gate `is_full`". It ignores start rates.
 HAS_FREE_PERMIT_SQL = (

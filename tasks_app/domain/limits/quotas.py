@@ -111,7 +111,7 @@ def counter_statements(
 def _application_row_changes(
     applications: Mapping[str, Sequence[int]], queue_changes: Mapping[str, Counts], parts: Mapping[str, Part]
 ) -> dict[str, Counts]:
-    """Leaves out what is added to a part, because an application's count already includes its queues' parts."""
+    """Leaves out what goes to a part, because an application's true count is its row plus its queues' parts."""
     changes = {application_id: Counts(*applications[application_id]) for application_id in sorted(applications)}
     for queue_id, part in parts.items():
         in_part = queue_changes[queue_id]

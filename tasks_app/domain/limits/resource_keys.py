@@ -62,7 +62,7 @@ class Changes:
         permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
         starts_or_stops_waiting = TaskState.READY in (before, to)
         self.note(resource_ref, held=permits_taken, group=group if starts_or_stops_waiting else None)
-        if to is TaskState.UNKNOWN:  # The task may still be running, so it gets a permit even if none is free.
+        if to is TaskState.UNKNOWN:
             self.forced[resource_ref] += permits_taken
 
     def update_permits(self, tx: Tx) -> list[Opened]:

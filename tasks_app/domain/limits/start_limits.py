@@ -35,15 +35,13 @@ class StartingTask(Protocol):
 class _Usage:
     """The limits of a fairness key, a queue or an application, as one transaction uses them up."""
 
-    over_limit: int  # If positive, the number of reserved and running tasks beyond a lowered `max_running`.
+    over_limit: int  # if positive, the tasks beyond a lowered `max_running`
     budget: int | None  # starts left; None without a start rate
     paused: bool
     spent: int = 0
 
 
 class StartLimits:
-    """The limits that apply to the starts of one transaction."""
-
     def __init__(self) -> None:
         self._queues: dict[str, _Usage] = {}
         self._applications: dict[str, _Usage] = {}
@@ -62,6 +60,7 @@ class StartLimits:
                 self._keys[queue_id, key] = _usage(tx, gate, paused=gate.paused or gate.held_until > tx.now_us)
 
     def treat_budgets_as_spent(self) -> None:
+        """After repeated conflicts, lets only the tasks without a start rate start."""
         for usage in (*self._queues.values(), *self._applications.values(), *self._keys.values()):
             if usage.budget is not None:
                 usage.budget = 0

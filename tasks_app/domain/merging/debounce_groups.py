@@ -83,6 +83,7 @@ class DebounceGroups:
             return
         submission, task, _ = new
         group, latest_position = self._open.get(group_id), self._positions.get(group_id)
+        # The call is late.
         if group is not None and submission.position is not None and submission.position.precedes(latest_position):
             self.replaced[task.task_id] = _Replacement(group.task_id, submission.actor)
             self.merging_calls.append(MergingCall(group.task_id, group.task_id, task.task_id, task.tags))
@@ -100,7 +101,7 @@ class DebounceGroups:
         self._changed[group_id] = GroupRow(group_id, task.task_id, began_at, *(position or ()))
 
     def store(self, tx: Tx) -> None:
-        """Writes the groups. Raises KeyTaken if another submit inserted one first: an absent row cannot be locked."""
+        """Raises KeyTaken if another submit inserted a group first: an absent row cannot be locked."""
         changed = sorted(self._changed.values())
         absent = [row for row in changed if row.burst_id not in self._stored]
         if absent:
@@ -118,13 +119,14 @@ class DebounceGroups:
         for task_id, (successor_id, actor) in self.replaced.items():
             row = rows[task_id]
             data = {"superseded_by": successor_id}
-            # A worker may have reserved the task, and must drop it.
+            # A worker that has reserved the task must drop it.
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
             ledger.write_audit(actor or credential, "task.superseded", row, revision=row.revision - 1, data=data)
 
 
 def _to_follow_after(newest: TaskRow) -> str | None:
+    """Returns the task that the key's next task must follow, if any."""
     if not newest.attempts and newest.state is not TaskState.UNKNOWN:
         return newest.follows_id
     may_still_run = newest.state in UNFINISHED or newest.losses > 0

@@ -21,7 +21,7 @@ from tasks_app.states import LEASED, WAITING, TaskState
 
 
 def must_wait(ledger: Ledger, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the locked tasks that must not start yet."""
+    """The tasks must be locked."""
     followers = [task for task in tasks if task.follows_id is not None and not task.attempts]
     unique = [task for task in tasks if task.unique_key is not None]
     users = overlaps.users_of_keys([task.task_id for task in unique])

@@ -34,12 +34,12 @@ class MergingCall(NamedTuple):
 
 
 class Calls(NamedTuple):
-    """The calls that a cancel withdraws. If it names none, it cancels the task outright."""
+    """The calls that a cancel withdraws. If it names none, it cancels the task outright, for all calls."""
 
-    references: tuple[str, ...] = ()  # The reference of the call that created the task cancels it outright too.
+    references: tuple[str, ...] = ()  # Naming the task's creator here also cancels outright.
     tags: tuple[str, ...] = ()
     parent_id: str | None = None  # the calls that this task has made
-    own_call: bool = False  # the call that created the task
+    own_call: bool = False  # withdraws only the call that created the task
 
 
 class SharedTask(NamedTuple):
@@ -63,7 +63,7 @@ def record(tx: Tx, namespace_id: str, calls: Sequence[MergingCall]) -> None:
     newest: dict[str, str] = {}
     members: list[tuple[str, str, Sequence[str]]] = []
     for earlier_id, task_id, call_id, tags in calls:
-        if earlier_id not in merge_by_task:
+        if earlier_id not in merge_by_task:  # A new merge gets its first task's ID.
             merge_by_task[earlier_id] = newest[earlier_id] = earlier_id
             members.append((earlier_id, earlier_id, tags_by_task.get(earlier_id, ())))
         merge_id = merge_by_task[task_id] = merge_by_task[earlier_id]
@@ -102,7 +102,7 @@ def merge_ids(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def withdraw(merge_id: str, task_id: str, calls: Calls) -> bool:
-    """Withdraws the calls. Returns False, and changes nothing, if the task must be canceled outright."""
+    """Returns False, and changes nothing, if the task must be canceled outright."""
     of_merge = MergedCall.objects.filter(merge_id=merge_id)
     call_ids = set(of_merge.filter(call_id__in=calls.references).values_list("call_id", flat=True)) - {task_id}
     if call_ids != set(calls.references):

@@ -5,6 +5,9 @@ unfinished again.
 
 A task that is UNKNOWN, is being canceled, or has passed its deadline unstarted, holds no key, because a call that
 joined it might not run. If it may still be running, it becomes the borrower, so that the next task waits for it.
+
+A replay that resumes a halted sequence borrows the key from a holder that waits in a sequence. A refusal could leave
+both waiting forever.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -29,7 +32,6 @@ from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED, Policy, TaskState
 
 SUFFIX_DIGITS: Final = 8
-# The parameter is the current time.
 _IS_ENDING: Final = (
     "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
 )

@@ -82,7 +82,7 @@ LEASE_SECONDS: Final = 30
 
 class Result(NamedTuple):
     is_done: bool
-    text: str  # the reason for a refusal, the ID of a replay's new task, CANCEL_REQUESTED, or empty
+    text: str  # a refusal's reason, a replay's ID, CANCEL_REQUESTED, or empty
 
 
 class _Item(NamedTuple):
@@ -160,7 +160,7 @@ def confirm(
     if verb is BulkVerb.REPLAY:
         # A replayed workflow reads its children's outcomes, so they are replayed first.
         with reading() as tx:
-            ordered_ids = children_first(tx, ordered_ids)  # It adds unselected descendants, which are dropped below.
+            ordered_ids = children_first(tx, ordered_ids)  # Unselected descendants are dropped below.
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered_ids if task_id in namespaces]
 
     def run(tx: Tx) -> str:
@@ -184,9 +184,10 @@ def confirm(
 
 
 def _operator_columns(operator: Operator) -> dict[str, str | None]:
+    """`run_step` derives the operator's current permissions from these columns."""
     application_id = None
     if operator.project_role and operator.application_ids:
-        application_id = min(operator.application_ids)
+        application_id = min(operator.application_ids)  # A project's user has exactly one.
     return {"run_by": operator.name, "run_role": operator.project_role, "run_application_id": application_id}
 
 
@@ -341,7 +342,7 @@ def _apply(
     # `get` has checked the operator's permission, so the action runs with full access to the namespace.
     report = bulk_actions.run(operator_of(namespace_id), _verb(part, actor, is_final), selection, is_over=is_over)
     if not report.is_outage:
-        report.complete()
+        report.complete()  # raises the error that stopped the batch, if any
     final = {task_id: result for task_id, result in report.results.items() if result not in _NOT_FINAL}
     return {task_id: _stored(part, result) for task_id, result in final.items()}, report.cancellations
 
@@ -377,7 +378,7 @@ def _stored(part: BulkOperation, result: bulk_actions.Result) -> Result:
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:
-    """The first result of a task is kept, so that two concurrent runs agree."""
+    """The first result of a task is kept, so that concurrent or repeated runs agree."""
 
     def run(tx: Tx) -> None:
         row = BulkOperation.objects.filter(pk=part_id)
@@ -395,7 +396,6 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
             updated_at=tx.now_us,
         )
 
-    # Storing a batch twice is harmless.
     run_idempotent_transaction(run)
 
 

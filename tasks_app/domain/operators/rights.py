@@ -182,7 +182,7 @@ def _require_unrestricted(operator: Operator, right: Right) -> None:
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
-    """Sets the quotas. `seen` is the application as the form showed it, and RevisionConflict means that it changed.
+    """`seen` is the application as the form showed it, and RevisionConflict means that it changed.
 
     Quotas protect tenants from each other, so an operator who is restricted to applications gets PermissionDenied.
     """

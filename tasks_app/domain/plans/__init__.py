@@ -7,6 +7,6 @@ decides which late times still fire, and the `overlap` rule whether one fires wh
 A plan is either set at run time, or declared in the code of a program, its *source*. Each worker of a source regularly
 sends the whole *set* of plans and tasks that its code declares, in a *sync*. A plan that its source no longer declares
 is marked `removed`: it stops firing, but keeps its row. An *alias* is a former name of a plan or task, and a *rollback*
-is a deploy of old code. A run-time plan's *own options* are those that its caller chose, and the others follow its
-task's code.
+is a deploy of old code. A run-time plan's *own options* are those that were set with it. A worker *refreshes* the
+others from its task's code.
 """

@@ -133,7 +133,7 @@ def task_members(definition: PlanDefinition) -> dict[str, str]:
 
 
 def with_task_members(definition: PlanDefinition, changes: Mapping[str, str | None]) -> PlanDefinition:
-    """Returns the definition with other members in its task. A new value is JSON text, and None removes the member.
+    """A new value is JSON text, and None removes the member.
 
     The other members keep their text, so that the numbers in a payload keep every digit.
     """

@@ -91,7 +91,7 @@ def id_of(principal: Principal, name: str) -> str | None:
 def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
     plan_id = id_of(principal, name)
     plan_ids = [plan_id] if plan_id else []
-    if renamed:
+    if renamed:  # also the run-time plans that formerly had this name
         own = Plan.objects.filter(namespace_id=principal.namespace_id, source=None)
         later_names = task_history.later_names(principal.namespace_id, name)
         plan_ids += own.filter(name__in=later_names).values_list("pk", flat=True)

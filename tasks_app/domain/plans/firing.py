@@ -210,7 +210,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """Submits the task for the fire time `at`. Returns None if the task already existed.
+    """Returns None if the task already existed.
 
     `then` is given if this is the plan's only due time, and the task's transaction then also advances the plan.
     """
@@ -302,8 +302,7 @@ def trigger(
 ) -> Accepted:
     """Fires the active version, even if the plan is paused or has an unfinished task. A unique key still applies.
 
-    The idempotency key applies to the plan regardless of the active version, so a repeated request returns the same
-    receipt.
+    A repeated request returns the same receipt, even if the active version has changed.
     """
     for _ in range(_TRIES_MAX):
         plan, definition = find_active(principal, plan_id)

@@ -1,13 +1,13 @@
 """Keeps the plans that were set at run time in step with their task's name, queue and options in the current code.
 
 Such a plan is named `<handler>:<schedule>`. If `shop.send` is renamed to `mail.send`, the plan `shop.send:daily`
-becomes `mail.send:daily`. It keeps its ID, its pause and its fire times.
+*moves*: it becomes `mail.send:daily`, and keeps its ID, its pause and its fire times.
 
 An option can be a function of the plan's arguments, so only a worker can compute it. A sync therefore hands the
-source's newest worker some plans (`to_refresh`), and its next sync brings their options (`refresh`). The caller holds
-the lock on the namespace's row.
+source's newest worker some plans (`to_refresh`), and its next sync brings their options (`refresh`). If a plan's own
+options were not named, they are those in which it differs from the code at its first refresh.
 
-If a plan's caller has not named its own options, they are those in which it differs from the code at its first refresh.
+Everything here runs in a sync, which has locked the namespace's row.
 """
 
 import json
@@ -31,7 +31,7 @@ from tasks_app.models import Plan
 from tasks_app.states import Action
 from tasks_app.wire.strict_json import parse_document
 
-MOVES_MAX: Final = 250  # in one sync, which holds the namespace's lock; the next sync continues
+MOVES_MAX: Final = 250  # in one sync; the next one continues
 
 logger = logging.getLogger(__name__)
 _SEQUENCE_OPTIONS: Final = ("sequence_key", "sequence_on_failure")
@@ -45,7 +45,7 @@ _NAMES_PER_READ: Final = 1_000
 
 
 def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[DeclaredTask], history: History) -> list[str]:
-    """Returns the names of the moved plans. The caller holds the lock on the namespace's row."""
+    """Moves the plans whose tasks have a new name or queue, and returns their names."""
     changed = {}
     for name, past in history.items():
         is_former_name = past.handler != name
@@ -64,7 +64,7 @@ def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[Declar
 def _outdated(
     caller: Principal, queue_of: Mapping[str, str | None], changed: History
 ) -> Iterator[tuple[str, str, PlanDefinition]]:
-    """Yields the ID, the new name and the new definition of each plan that must move.
+    """Yields (ID, new name, new definition) for each plan that must move.
 
     `queue_of` has each task's declared queue, by the task's current name. `changed` has the task names to check.
     """
@@ -82,7 +82,7 @@ def _outdated(
             queue_ids[queue]: current_queue_id for queue in past.queues if queue in queue_ids and current_queue_id
         }
         candidates = active.filter(name__startswith=f"{name}:")
-        # Excluding the plans that need no move in the query spares every later sync from parsing them.
+        # This spares every later sync from parsing the plans that need no move.
         if past.handler == name:
             candidates = candidates.exclude(text__contains=f'"queue_id":"{current_queue_id}"')
         for plan_id, plan_name, text in candidates.order_by("name").values_list("plan_id", "name", "text"):
@@ -107,7 +107,7 @@ def _usable_queue_ids(caller: Principal) -> dict[str, str]:
 
 
 def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, definition: PlanDefinition) -> str:
-    """Gives the plan its new name and definition, and returns the name that it has then.
+    """Returns the name that the plan has afterwards.
 
     If another plan of the same task has the new name, this plan is merged into it and deleted. If a plan of another
     task has it, or it is too long, this plan keeps its old name.

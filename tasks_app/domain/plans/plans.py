@@ -249,7 +249,7 @@ def lock_namespace(namespace_id: str) -> Namespace:
 
 
 def lock_max_plans(namespace_id: str) -> int | None:
-    """Locks the namespace, so that concurrent requests cannot exceed the limit, and returns the limit."""
+    """Returns the limit, under a lock so that concurrent requests cannot exceed it."""
     return lock_namespace(namespace_id).max_plans
 
 
@@ -303,7 +303,7 @@ def _audit(tx: Tx, actor: Actor, action: str, plan: Plan, **entry: Any) -> None:
 
 
 def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
-    """Returns a plan and its active definition, which is None if it cannot be parsed.
+    """The active definition is None if it cannot be parsed.
 
     A deleted plan can be read, but locking it for a change raises NotFound.
     """

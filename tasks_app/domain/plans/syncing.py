@@ -96,7 +96,7 @@ def sync(
         _check_tasks(tasks)
         digest = _digest(definitions, tasks, options_digest)
         max_plans = plans.lock_max_plans(caller.namespace_id)
-        # Many plans can share a queue, and the access to each queue needs only one check.
+        # Each queue needs only one check.
         one_per_queue = {definition.task.queue_id: definition for definition in definitions.values()}
         for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
@@ -119,7 +119,7 @@ def sync(
     except _MustFireFirst as due:
         for plan_id in due.plan_ids:
             firing.fire_plan(plan_id)
-    # The due plans have fired. The second try does not check again, or a frequent plan could delay the sync forever.
+    # The second try does not check for due plans, or a frequent one could delay the sync forever.
     return run_transaction(lambda tx: run(tx, fire_first=False))
 
 
@@ -251,6 +251,7 @@ def _update(
 
 
 def predecessor(former: Iterable[Plan]) -> Plan | None:
+    """Prefers a plan that is still in use, and then a paused one."""
     return min(former, key=lambda plan: (plan.removed, not plan.paused, plan.name), default=None)
 
 

@@ -85,7 +85,7 @@ def find(
     sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
     parents = _parents_to_check(existing_queues)
 
-    # An inquiry is open while it has a `due_at`. It is being asked if its latest question has no answer yet.
+    # An inquiry is open while it has a `due_at`.
     is_to_be_asked = Q(due_at__lte=now_us) | Q(due_at=F("opened_at"))
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
     inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=existing_queues, handler_ref__in=handler_refs)
@@ -101,6 +101,7 @@ def find(
 
 
 def _parents_to_check(queue_ids: list[str]) -> QuerySet[Wait]:
+    """Returns the waits whose watched child has ended."""
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # The queue comes from a subquery, because a join could begin by reading every task of the queues.
     waits: QuerySet[Any] = Wait.objects.alias(
@@ -128,6 +129,7 @@ def _has_closed_key(now_us: int) -> Exists:
 
 
 def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
+    """Such a task is still SCHEDULED, although the wait of its last attempt is over."""
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 

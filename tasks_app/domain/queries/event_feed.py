@@ -1,8 +1,8 @@
 """Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
 
-The next reader of the feed *numbers* an event after its commit: it gives the event a position, while locking the
-namespace's `EventHead`, which has the last one. So an event that commits late gets a later position, and is still read
-(docs/internals/decisions/history.md).
+The next reader of the feed *numbers*, or *sequences*, an event after its commit: it gives the event a position, while
+locking the namespace's `EventHead`, which has the last one. So an event that commits late gets a later position, and is
+still read (docs/internals/decisions/history.md).
 
 A feed that nobody has read can have a long history of unnumbered events. So a reader that wants only new events gets a
 time, `since`, and numbers and reads only the events from then on. A `since` of 0 means all events.
@@ -10,7 +10,7 @@ time, `since`, and numbers and reads only the events from then on. A `since` of 
 An *entry* of the feed is an event or a change of an operation intent. Retention does not delete entries in the feed's
 order, so `FeedPruning` records the newest deleted ones, and `has_missed` tells a reader if it had yet to get one.
 Entries from before the reader's time `complete_from` do not count, or a new reader would have missed all that were
-deleted before it began. A `complete_from` of 0 covers all entries.
+deleted before it began.
 """
 
 from collections import defaultdict, deque
@@ -36,7 +36,7 @@ from tasks_app.models import Event, EventHead, FeedEntryKind, FeedPruning
 NUMBERING_BATCH: Final = 1000
 ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
 _STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
-_BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
+_BACKWARD_READS: Final = (32, 2_000, 32_000)  # rows; each read is tried if the previous one was too short
 _COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # the most from event time to commit
 _POSITION_MAX: Final = 2**63 - 1
 
@@ -63,10 +63,9 @@ def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None
 
 
 def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -> FeedPage:
-    """Returns the events after position `after` that the credential may see.
+    """Numbers events only if the page is not full without them, so a lagging reader takes no locks.
 
-    Positions are assigned only if the events that already have one do not fill the page, so a lagging reader takes no
-    locks. An empty page means the end of the feed, unless the credential sees fewer than one event in
+    An empty page means the end of the feed, unless the credential sees fewer than one event in
     `NUMBERING_BATCH * ROUNDS_MAX`. The client then continues from `next_position`.
     """
     page = _page(principal, Place(after, since), limit)
@@ -130,7 +129,7 @@ def start_at(namespace_id: str, at_us: int) -> Place:
 
 
 def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int) -> Place:
-    """Moves a place back to before the `entries` from `at_us` on. Their IDs must begin with their time."""
+    """Moves a place back, so that the `entries` from `at_us` on are read. Their IDs must begin with their time."""
     later = using_index(entries.filter(pk__gte=ids.id_floor(at_us), created_at__gte=to_datetime(at_us)), PRIMARY)
     first = later.aggregate(first=Min("position", filter=Q(namespace_id=namespace_id)))["first"]
     position = place.position if first is None else min(place.position, int(first) - 1)
@@ -138,8 +137,9 @@ def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int)
 
 
 def start_before_end(namespace_id: str, count: int) -> Place:
-    # The last events may be numbered or not, so this goes back by `count` among both kinds. The numbered ones are
-    # read first. An event that is numbered between the two reads then comes after `position`, and is not missed.
+    """Returns a place from which a reader gets at least the last `count` events."""
+    # The last events may be numbered or not, so this goes back among both kinds. The numbered ones are read first, so
+    # that an event that is numbered between the two reads comes after `position`.
     numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
     position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
     with reading() as tx:
@@ -176,8 +176,7 @@ def assign_positions(namespace_id: str, since: int = 0) -> int:
     # No position comes after `_POSITION_MAX`, so this asks only for unnumbered events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
-    # If the outcome of COMMIT is unknown, a full batch is reported. The caller then calls again, which is safe whether
-    # or not the positions were assigned.
+    # If the outcome of COMMIT is unknown, a full batch is reported, so that the caller safely tries again.
     return run_transaction(lambda tx: _assign_positions_in(tx, namespace_id, since), on_unknown=lambda: NUMBERING_BATCH)
 
 
@@ -224,7 +223,7 @@ def _must_read_backwards(tx: Tx, since: int) -> bool:
 
 
 def _all_unnumbered_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
-    """Reads the index backwards, to avoid the entries of older events. Returns None if there are too many."""
+    """Reads the index backwards, to avoid older events. Returns None if too many are recent."""
     first_id = ids.id_floor(since)
     for count in _BACKWARD_READS:
         newest = tx.rows(_newest_sql(tx, count), [namespace_id])
@@ -264,8 +263,8 @@ def _unnumbered(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_U
 
     That way, the order of one task's events does not depend on where the batch ends.
     """
-    # With `since` or a bookmark, the batch may not begin at the oldest unnumbered event. The search for its tasks'
-    # other events must then include earlier IDs.
+    # With `since` or a bookmark, which an old snapshot activates, the batch may not begin at the oldest unnumbered
+    # event. The search for its tasks' other events must then include earlier IDs.
     may_skip_events = since or bookmarks.has_old_snapshot
     event_ids = _unnumbered_ids(tx, namespace_id, limit, since)
     if not event_ids:

@@ -131,6 +131,8 @@ def _page_of_sequence(
 
 
 class Order(NamedTuple):
+    """The SQL keyword and operators of an order of IDs, and the hex digit that it puts last."""
+
     keyword: str
     after: str
     up_to: str
@@ -213,7 +215,7 @@ class _Search:
     masks_ids: bool  # whether the scan passes tasks whose IDs the caller must not learn
 
     def run(self, after: str | None, *, count: int) -> tuple[list[str], str | None]:
-        """Returns up to `count` matching IDs. If the time runs out, it also returns the ID at which it stopped."""
+        """If the time runs out, it also returns the ID at which it stopped."""
         deadline = time.monotonic() + LIST_SECONDS_MAX
         alternative = self.scan.alternative
         task_ids: list[str] = []

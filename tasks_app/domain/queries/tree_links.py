@@ -80,7 +80,7 @@ def children_first(tx: Tx, task_ids: Sequence[str]) -> list[str]:
 
 
 def first_dead_child(tx: Tx, task_id: str) -> str | None:
-    """Returns the oldest child, or replay of a child, that is a dead letter and should be replayed before the task."""
+    """Returns the oldest child, or replay of a child, that is a dead letter."""
     for batch in in_batches(_unsuccessful_children(tx, [task_id])[task_id]):
         rows = with_ids(Task, batch).values_list("task_id", "state", "dismissed_at")
         dead = [child for child, state, dismissed_at in rows if state == TaskState.FAILED and not dismissed_at]
@@ -113,6 +113,7 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
 
 
 def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
+    """Lists each task, and then those reached by following `column` repeatedly."""
     chain_by_task = {task_id: [task_id] for task_id in task_ids}
     growing = list(chain_by_task.values())
     while growing:

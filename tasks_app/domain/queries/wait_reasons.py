@@ -41,7 +41,7 @@ class Reason(Enum):
     YIELD_DELAY = "YIELD_DELAY"  # It is hidden from claims for a while, for example after a yield.
     QUEUE_PAUSED = "QUEUE_PAUSED"
     HANDLER_PAUSED = "HANDLER_PAUSED"
-    KEY_PAUSED = "KEY_PAUSED"  # In every name that begins with KEY, the key is the task's fairness key.
+    KEY_PAUSED = "KEY_PAUSED"  # KEY always means the task's fairness key.
     QUEUE_HELD = "QUEUE_HELD"
     KEY_HELD = "KEY_HELD"
     NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
@@ -163,7 +163,7 @@ def by_time(task: Task, now_us: int) -> Waiting | None:
     if task.available_at > now:
         # A retry or a snooze, in the lane BACK_OFF, has a reason of its own, so its wait row is ignored.
         wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
-        # A row that an earlier attempt wrote belongs to a wait that is over.
+        # An earlier attempt's wait is over.
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
             return Waiting(Reason.WAITS, _waits_for(task, wait))
         reason = Reason.SNOOZED if _is_snoozed(task) else Reason.NOT_DUE
@@ -333,7 +333,6 @@ def by_slots(task: Task, workers: Sequence[Worker] | None, used: UsedSlots) -> W
         return None
     for worker in workers:
         total, urgent = used.get(worker.session_id, (0, 0))
-        # An urgent task must leave the slots that the worker keeps for normal ones.
         priority_allows = task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots
         if total < worker.capacity and priority_allows:
             return None

@@ -6,7 +6,7 @@ before it recorded the receipt. So its task is recovered as well, and the relay 
 An entry's `position` is its place in the outbox, which shows the latest call of a debounce group.
 
 Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The task's ID ends
-with a few digits derived from the creator's idempotency key (`suffix_of`).
+with a *suffix* derived from the creator's idempotency key.
 
 The restored database has no record of the scheduled runs since the backup, so a server would treat them as missed, and
 could repeat them.
@@ -50,7 +50,7 @@ class Entry(NamedTuple):
     namespace_id: str
     key: str
     request: str
-    task_id: str  # empty while the entry is pending
+    task_id: str  # empty while pending
     enqueued_at: int
     from_acceptance: bool = False  # whether its delay and deadline count from acceptance
     has_task: bool = False  # The call joined a task that Orbit still has, so only its receipt is lost.
@@ -84,7 +84,7 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entry]:
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
-    # For each task that still exists: whether it is a unique task of this namespace, which other calls can join.
+    # For each task that still exists: whether other calls can join it.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
     deleted_until = succeeded_tasks.deleted_until()
     for entry in unrecorded:
@@ -267,7 +267,7 @@ def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str
 
 
 def _without_missing_parent(principal: Principal, submission: Submission) -> Submission:
-    """A child returns without a parent if the restore has lost that one, and no outbox has it."""
+    """Drops a parent that the restore has lost, and that no outbox has."""
     parent_id = submission.request.parent_task_id
     if parent_id is None or Task.objects.filter(pk=parent_id, namespace_id=principal.namespace_id).exists():
         return submission

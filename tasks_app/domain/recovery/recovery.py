@@ -70,7 +70,7 @@ def recover(
     report.failures = schedule_failures + entry_failures
     if not dry_run:
         _pause_queues()  # Recovering the lost tasks may have created queues.
-        # A database that was restored elsewhere looks like a copy. This records that it is now the original.
+        # Servers refuse a database that was restored elsewhere as a *copy*. This records that it is now the original.
         CopyGuard().confirm(DatabaseIdentity.objects.get().database_id)
         run_idempotent_transaction(lambda tx: _finish(tx, period))
     return report
@@ -125,7 +125,7 @@ def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) ->
 def _begin(period: LostPeriod) -> None:
     create_identity()
     DatabaseIdentity.objects.update(recovering_since=period.token)
-    # Readers of the feed may hold positions from the lost period. New events must come after all of them.
+    # Readers of the feed may hold positions from the lost period. The token, a time in microseconds, is above them all.
     EventHead.objects.filter(position__lt=period.token).update(position=period.token)
 
 

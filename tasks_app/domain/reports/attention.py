@@ -96,7 +96,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
 
 
 def count_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
-    """Like `tasks_needing_attention`, but only counts, so it reads no task row and runs two queries."""
+    """Unlike `tasks_needing_attention`, this reads no task row."""
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants).values_list(
         "namespace_id", flat=True
     )
@@ -210,7 +210,7 @@ def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[PriorityBackl
 
 
 def starving(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the starving priorities (see `statistics.py`). For speed, only a long queue's first tasks are read."""
+    """For speed, only a long queue's first tasks are read."""
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
     starved: list[tuple[int, str]] = []
     is_minimum = False
@@ -244,7 +244,7 @@ class DeadGroup:
 
 
 def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
-    """Returns the groups of dead letters, largest first, and whether some dead letters may have been left out."""
+    """Also returns whether some dead letters may have been left out."""
     groups: list[DeadGroup] = []
     is_truncated = False
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)

@@ -43,7 +43,7 @@ class KeyReport:
 
 class Busiest(NamedTuple):
     keys: list[KeyReport]
-    total: int  # all keys with ready or running tasks, including those that are not in `keys`
+    total: int  # all keys with ready or running tasks
 
 
 class _Load(NamedTuple):
@@ -183,6 +183,7 @@ def _tasks_of_queue(tx: Tx) -> str:
 
 
 def _with_settings_or_hold(queue_id: str) -> QuerySet[FairnessKey]:
+    # A row with settings never expires.
     return FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__gt=process_now_us()), queue_id=queue_id)
 
 

@@ -3,9 +3,8 @@
 Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
 queue is therefore cached, so that counting takes at most a twentieth of the time.
 
-A priority is *starving* if one of its tasks has waited for `ORBIT_STARVATION_ALERT_MS`, unless that task is *blocked*
-on purpose: its handler is paused, or its fairness key is paused or at a limit. Searching a whole queue
-(`_has_unblocked_task`) is slow, so one likely task from each group is tried first.
+Searching a whole queue for a starving task (`_has_unblocked_task`) is slow, so one likely task from each group is tried
+first.
 
 A due task is either READY, or *waking*: still SCHEDULED, because no sweep has made it READY yet. The counts of due and
 retrying tasks stop at `COUNTED_MAX`.
@@ -41,8 +40,7 @@ STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
 SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked key are skipped
 
 COUNTED_MAX: Final = LONG_QUEUE
-# The SQL condition for tasks that wait for a retry. The ORDER BY only makes PostgreSQL use the claim index. Without it,
-# PostgreSQL prefers the index `task_in_state`, in which it would also read every delayed task.
+# The ORDER BY only makes PostgreSQL use the claim index. In `task_in_state`, it would read every delayed task too.
 _RETRYING: Final = f"state = 'SCHEDULED' AND lane = {Lane.BACK_OFF.value} ORDER BY handler_ref, tier, dispatch_at"
 
 
@@ -189,7 +187,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
 
     Under AGED, priorities share a group, so one whose tasks are all behind the first `FRONT_ROWS` is missing.
     """
-    oldest = oldest_of(backlog(tx, queue_id, now_us, rows_max=0))
+    oldest = oldest_of(backlog(tx, queue_id, now_us, rows_max=0))  # only the waking tasks
     ready = ready_tasks_sql(tx)
     for lane, handler_ref, tier in ready_groups(tx, queue_id):
         rows = tx.rows(
@@ -262,7 +260,7 @@ def _starves_among(
     )
     queries = []
     for lane, handler_ref, tier in groups:
-        if tier in (0, -priority):
+        if tier in (0, -priority):  # its tier under AGED or STRICT
             head_start_us = (priority + tier) * STEP_US
             queries.append((sql, [queue_id, lane, handler_ref, tier, due_by - head_start_us, head_start_us]))
     keys = {key for rows in tx.queries(*queries) for (key,) in rows} if queries else set()

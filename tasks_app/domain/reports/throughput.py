@@ -41,7 +41,7 @@ class Period:
 PERIODS: Final = (Period("hour", 3600, 60), Period("day", 24 * 3600, 600), Period("week", WEEK_SECONDS, 3600))
 # How long rows are kept, by the length of their span in seconds.
 KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: (KEPT_DAYS * 24 + 2) * 3600}
-# For each way to group a report: the SQL for a group's ID, for its name, and for the join that these need.
+# The SQL for a group's ID, its name and the join that these need.
 _GROUPS: Final = {
     "application": ("q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id"),
     "queue": ("t.queue_id", "q.name", ""),
@@ -151,6 +151,7 @@ class Overview:
 
     @property
     def latest(self) -> tuple[Figures, Figures]:
+        """The last hour and the one before it, or the halves of a one-hour period."""
         spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
         zeros = Figures(spans * self.period.span_seconds / 60)
         rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]

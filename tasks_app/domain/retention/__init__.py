@@ -8,8 +8,7 @@ A *batch* reads the next rows of a kind, and deletes the expired ones in one tra
 that for every kind, and skips what earlier rounds have read. Twice a day it is a *revisit*, which reads again the rows
 that had to stay. See docs/internals/decisions/history.md.
 
-A task is *live* while it is unfinished or within its period. The *top* of a tree is the task without an ancestor. A
-*replay* is a new task that repeats an ended one, its *original*.
+A task is *live* while it is unfinished or within its period. The *top* of a tree is the task without an ancestor.
 """
 
 from tasks_app.domain.retention.batches import is_behind, run

@@ -30,7 +30,7 @@ ANY_ROW: Final = "1 = 1"
 
 class Found(NamedTuple):
     expired_ids: Sequence[Any]
-    continue_after: Any  # the ID after which to read next, or None if no rows are left
+    continue_after: Any  # None if no rows are left
     # Whether one of the other rows that were read may expire later. An unfinished task may still succeed, for example,
     # but a failed one will never belong to the kind "succeeded".
     needs_revisit: bool = True

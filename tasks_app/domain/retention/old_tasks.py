@@ -1,9 +1,9 @@
 """Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
 
-A tree of tasks stays usable while parts of it are deleted (docs/internals/decisions/history.md). A project has stored
-the ID of a tree's top, so the top stays while any descendant is live. The tasks below it are deleted as usual. Their
-descendants are then linked to the nearest remaining ancestor, so that a cancel still finds them, and their outcomes are
-added to their parents' counts. A job that continues forever therefore keeps only its top.
+A tree of tasks stays usable while parts of it are deleted (docs/internals/decisions/history.md). A project knows a tree
+by its top's ID, so the top stays while any descendant is live. The tasks below it are deleted as usual. Their outcomes
+are added to their parents' counts, and their descendants are *linked* to the nearest remaining ancestor, so that a
+cancel still finds them. A job that continues forever therefore keeps only its top.
 """
 
 from collections import Counter, defaultdict
@@ -69,7 +69,7 @@ def _has_expired(task: _OldTask, now_us: int) -> bool:
 
 
 def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> set[str]:
-    """Returns those with a descendant that has not expired. A task without attempts has no children."""
+    """Returns the tops of live trees. A task without attempts has no children."""
     is_live = "t.finished_at IS NULL OR t.finished_at >= %s OR (t.attention IS NOT NULL AND t.finished_at >= %s)"
     cutoffs = [now_us - days * US_PER_DAY for days in (settings.ORBIT.retain_tasks_days, dead_letters_days())]
     return tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
@@ -155,9 +155,10 @@ def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequ
 
 
 def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
-    """Leaves out the children of an unsuccessful parent with steps or signals, because its replay would read them.
+    """Returns the expired tasks that no replay of an unsuccessful parent needs.
 
-    Any other unsuccessful parent keeps those that never started, because its replay would submit them again.
+    If the parent has steps or signals, its replay would read all its children. Otherwise it would submit again those
+    that never started.
     """
     if not parents:
         return list(expired)

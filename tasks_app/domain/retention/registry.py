@@ -61,7 +61,7 @@ _BUILT_IN_KINDS = (
     ),
     Kind(
         "succeeded",
-        # `succeeded_days` is None if succeeded tasks have no period of their own. The kind then finds nothing.
+        # Without a period of its own, the kind finds nothing.
         lambda: succeeded_tasks.succeeded_days() or settings.ORBIT.retain_tasks_days,
         succeeded_tasks.find_succeeded,
         succeeded_tasks.delete_succeeded,

@@ -78,7 +78,7 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
 
 
 def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> Iterator[Batch]:
-    """Runs the kind from where the last round ended, and advances both of its positions in `progress`.
+    """Advances both of the kind's positions in `progress`.
 
     `revisit_after` must stop before the first *waiting* row, which had to stay but may expire later.
     """

@@ -91,8 +91,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
     def delete(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
         # The rows are checked again under their locks, because a submit may have reused one for a new task.
         rows = list(with_ids(model, row_ids).select_for_update(skip_locked=True).values_list("pk", "task_id"))
-        # A row stays while an earlier task with its key is unfinished, because the key's next task must wait for that
-        # one.
+        # A row stays while an earlier task with its key is unfinished, because the next task must wait for it.
         task_ids = [task_id for _, task_id in rows if task_id is not None]
         needed = _following_unfinished_task(task_ids) if model is Burst else with_key_of_stopping_task(tx, task_ids)
         unneeded_rows = [(row_id, task_id) for row_id, task_id in rows if task_id not in needed]

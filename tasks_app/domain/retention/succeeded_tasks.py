@@ -1,7 +1,7 @@
 """Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, with their events, audit entries and generated keys.
 
-A period that the operator has set explicitly overrides this. `has_short_history` tests for such a setting. The only row
-of `ShortHistory` records how far early deletion has got.
+Rows whose period the operator has set explicitly keep that period. The only row of `ShortHistory` records how far early
+deletion has got.
 
 An idempotency record normally outlasts its task, in case the caller repeats its key. But no later call will use a key
 that the SDK generated, so its record can go with the task:
@@ -187,6 +187,7 @@ def generated_key_days() -> int | None:
 
 
 def has_short_history(*setting_names: str) -> bool:
+    """Whether the operator has set any of these periods explicitly."""
     return any(name in settings.ORBIT.given for name in setting_names)
 
 
@@ -237,7 +238,6 @@ def release_generated_keys(principal: Principal, keys: Sequence[str]) -> Release
     generated_ids = sorted(record.pk for record in released_records if is_outbox_key(record.idempotency_key))
 
     def delete_records(tx: Tx) -> int:
-        # After a restore, this tells recovery that retention has deleted the tasks up to this ID. They were not lost.
         note_deleted(max(deleted_task_ids))
         where = f"record_id IN ({dialect.placeholders(generated_ids)})"
         return tx.execute(f"DELETE FROM orbit_idempotency_record WHERE {where}", generated_ids)

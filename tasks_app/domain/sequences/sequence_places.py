@@ -62,21 +62,21 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 
 
 def _may_run(new: NewTask) -> bool:
-    """A task that arrives canceled or expired needs no place. But if it may have run before a restore, it becomes
-    UNKNOWN instead, and may be retried.
+    """A task that arrives canceled or expired needs no place.
+
+    But if it may have run before a restore, it becomes UNKNOWN instead, and may be retried.
     """
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.restored_at
     return not ends_at_once
 
 
 def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:
-    """A new sequence's positions start at the current time, above those of any deleted one with the same key."""
+    """Existing rows stay unchanged. A new sequence's positions start at the current time, above any deleted one's."""
     columns = ("sequence_id", "namespace_id", "sequence_key", "head_id", "head_position", "last_position")
     rows = sorted(
         (sequence_id, namespace_id, key, _NO_HEAD, tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
     )
     insert, params = insert_statement("orbit_sequence", columns, rows)
-    # This leaves an existing row unchanged.
     keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
     return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])
 
@@ -127,7 +127,7 @@ def _ordered_group(submission: Submission) -> _OrderedGroup | None:
     request = submission.request
     if request.sequence_key is not None:
         return _OrderedGroup("sequence_key", "sequence", (request.sequence_key,))
-    # A debounced call from an outbox has a position, which decides whatever the order of arrival.
+    # A debounced call from an outbox has a position, so its order of arrival does not matter.
     if request.debounce is not None and submission.position is None:
         return _OrderedGroup("debounce", "debounce group", (request.queue_id, request.handler, request.debounce.key))
     return None

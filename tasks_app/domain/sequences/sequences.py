@@ -119,6 +119,7 @@ class Changes:
 
 
 def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
+    """`head` is None if the task could not be locked."""
     sequence.head_id = place.task_id
     sequence.head_position = place.position
     is_halted = not is_still_running and head is not None and head.state is TaskState.FAILED

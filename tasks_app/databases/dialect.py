@@ -209,7 +209,8 @@ def insert_statement(
 
 
 def placeholders(values: Sized) -> str:
-    return ", ".join(["%s"] * len(values))
+    """No values give NULL, because `IN ()` is a syntax error. With `NOT IN`, the caller must handle that case."""
+    return ", ".join(["%s"] * len(values)) or "NULL"
 
 
 def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:

@@ -270,3 +270,17 @@ def test_the_oldest_event_is_sequenced_first_even_if_the_planner_scans_the_table
         return event_feed._unnumbered_ids(tx, tenant.namespace_id, 1)
 
     assert run_transaction(first_by_scan) == oldest
+
+
+def test_events_that_are_pruned_while_they_are_being_numbered_are_skipped(tenant: Tenant, monkeypatch):
+    run_transaction(lambda tx: insert_events(tx, tenant, 2))
+    unnumbered_ids = event_feed._unnumbered_ids
+
+    def list_then_prune(*arguments):
+        found = unnumbered_ids(*arguments)
+        Event.objects.filter(pk__in=found).delete()
+        return found
+
+    monkeypatch.setattr(event_feed, "_unnumbered_ids", list_then_prune)
+
+    assert read_all(tenant.principal)[0] == []

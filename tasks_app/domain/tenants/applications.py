@@ -49,7 +49,7 @@ class NamespaceSettings:
     environment: str
     policy: Policy = Policy.AGED
     default_priority: int = 0
-    resource_limit: int = 1  # how many tasks may hold one resource key at a time
+    resource_limit: int = 1
     weekly_limit: int | None = None
 
 

@@ -2,7 +2,7 @@
 
 A credential can be revoked at any time, so transactions read it again. `reload_principal` does that by its ID.
 `authorize` also checks an action, and accepts a principal without a credential (`operator_of`). To save a round trip, a
-caller can send their queries, `principal_query` and `current_query`, along with its own.
+caller can instead send `principal_query` or `current_query` with its own queries.
 """
 
 import hashlib
@@ -48,7 +48,7 @@ _USE_RECORDED_EVERY_US = 60 * US_PER_SECOND
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A credential that was valid when it was read, with its namespace. `queue_scope` None means every queue."""
+    """A credential that was valid when it was read. `queue_scope` None means every queue."""
 
     credential_id: str
     namespace_id: str
@@ -124,6 +124,7 @@ def authenticate(token: str) -> Principal:
 
 
 def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
+    """Leaves out the credentials that are no longer valid."""
     listed = placeholders(credential_ids)
     principals: dict[str, Principal] = {}
     with reading() as tx:
@@ -145,7 +146,7 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
 
 
 def owner_of(token: str) -> TokenOwner | None:
-    """The server is shared out by owner. An invalid token has none, so that it uses no application's share."""
+    """Returns whose share of the server's threads a request uses. An invalid token must use nobody's."""
     owner_sql = (
         "SELECT a.application_id, a.name, n.name, c.name, c.credential_id FROM orbit_credential c"
         " JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
@@ -321,7 +322,7 @@ def _end_after(tx: Tx, seconds: int) -> int:
 
 
 def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str | None = None) -> bool:
-    """Returns False if the credential was revoked before. Raises NotFound."""
+    """Returns False if the credential was revoked before."""
     rows = Credential.objects.filter(credential_id=credential_id)
     credential = first_or_not_found(rows.select_for_update(), "no such credential")
     if credential.revoked_at is not None:
@@ -336,7 +337,7 @@ def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str |
 
 def derived_credentials(namespace_id: str) -> QuerySet[Credential]:
     named = Credential.objects.filter(namespace_id=namespace_id, name=DERIVED_NAME)
-    # A stored derived credential may have been rotated. Its successor has the same name, but a random token.
+    # Earlier releases could rotate a derived credential. Its successor has the same name, but a random token.
     successors = named.exclude(rotated_to=None).values("rotated_to")
     return named.exclude(pk__in=successors)
 
@@ -395,6 +396,7 @@ def _original_expiry(credential: Credential) -> int | None:
 
 
 def file_members(namespace: Namespace, queues: Mapping[str, str], issued: IssuedCredential) -> dict[str, Any]:
+    """Returns the JSON members of a client's credentials file."""
     return {
         "application_id": namespace.application_id,
         "namespace_id": namespace.namespace_id,

@@ -175,8 +175,6 @@ def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[
 
 
 def release_namespace(application: str, namespace: str, *, actor: Actor) -> bool:
-    """Returns False if the namespace does not exist."""
-
     def run(tx: Tx) -> bool:
         row = Namespace.objects.filter(application__name=application, name=namespace).first()
         if row is None:

@@ -43,7 +43,7 @@ from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy, RetryPriority
 from tasks_app.wire.strict_json import error_of
 
-KEY_LIMITS: Final = ("key_max_running", "key_start_rate")  # they apply to each fairness key separately
+KEY_LIMITS: Final = ("key_max_running", "key_start_rate")
 Limit = Annotated[int, between(0, limits.QUOTA_MAX)]
 Weight = Annotated[int, between(limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX)]
 RetryPriorityName = Annotated[str, choice(RetryPriority.values), doc("Whether each retry lowers the task's priority.")]

@@ -2,7 +2,7 @@
 
 The ledger makes a task's `Erasure` due when it ends. A replay, a parent or a follow-up task may need the payload for
 longer, so the checks repeat at growing intervals (docs/internals/decisions/history.md). A task that was just reconciled
-keeps it for an `on_settled` task that no worker has declared yet.
+keeps it briefly, because a worker may yet register an `on_settled` task for it.
 """
 
 import json
@@ -79,6 +79,7 @@ def _was_just_reconciled(tx: Tx, task: Task) -> bool:
 
 
 def _may_run(task: Task | None) -> bool:
+    """Whether the task or its latest replay is unfinished, or may still be replayed."""
     while task is not None and task.replayed_as is not None:
         task = _find(task.replayed_as)
     if task is None or task.state == TaskState.SUCCEEDED:

@@ -102,14 +102,13 @@ class KeyUpkeep:
     def _recheck_resource_keys(self, queue_id: str) -> None:
         """Schedules a recheck of the resource keys whose free permit is meant for a task that cannot start.
 
-        Suppose that tasks A and B wait for one resource key, and that A is first, so only A is claimable. If A's
-        fairness key is blocked, for example by a pause, the permit stays unused. The recheck lets B pass A.
+        Suppose that tasks A and B wait for one resource key, and that A is first, so only A is claimable. If a pause or
+        limit stops A's fairness key, the permit stays unused. The recheck lets B pass A.
         """
         task_ids = self._next_blocked_tasks(queue_id)
         if not task_ids:
             return
         refs = set(with_ids(Task, task_ids).values_list("resource_id", flat=True))
-        # The lane HELD has the tasks that wait for a permit, like B.
         has_waiters = Exists(Task.objects.filter(resource=OuterRef("pk"), state=TaskState.READY, lane=Lane.HELD))
         to_recheck = list(
             ResourceKey.objects.filter(has_waiters, pk__in=refs, recheck_at=None).values_list("pk", flat=True)
@@ -118,6 +117,7 @@ class KeyUpkeep:
             run_transaction(lambda tx: ResourceKey.objects.filter(pk__in=to_recheck).update(recheck_at=tx.now_us))
 
     def _next_blocked_tasks(self, queue_id: str) -> list[str]:
+        """Returns the next tasks that have a free permit, but whose fairness key is blocked by a pause or limit."""
         after, skipped_tasks = self._recheck_position.pop(queue_id, ("", 0))
         blocked = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)
         blocked = blocked.filter(fairness_key__gt=after).order_by("fairness_key")
@@ -226,7 +226,7 @@ def _tasks() -> QuerySet[Task]:
 
 
 class RankWriter:
-    """Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`)."""
+    """Writes the changes to the keys' ranks that this server's claims have kept in memory."""
 
     def __init__(self) -> None:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")

@@ -1,10 +1,10 @@
 """Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
-Only the busiest queues and applications are *named*, which means that they get metric series of their own. The rest are
-summed under `OTHER`.
+Only the busiest queues and applications are *named*: they get metric series of their own. The rest are summed under
+`OTHER`. A *backlog* is a queue's waiting tasks of one priority, and is *starving* if the oldest has waited too long.
 
 An observation takes no locks and has a bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries,
-and is followed by a pause of at least `PAUSE_RATIO` times its duration.
+and then pauses for at least `PAUSE_RATIO` times its duration.
 """
 
 import json

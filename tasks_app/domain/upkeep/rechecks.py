@@ -1,7 +1,5 @@
 """Rechecks the sequences that could not advance, and the resource keys whose free permit could not be passed on.
 
-A *recheck* makes up for work that a transaction had to leave, and is due at a row's `recheck_at`.
-
 A sequence cannot advance if its next task was locked when its head ended, or if the head's code was still running, so
 that it kept its place.
 """

@@ -1,7 +1,6 @@
 """Checks of `orbit_check` that read tasks, attempts, receipts, keys, sequences and events row by row.
 
-A *receipt* is here an idempotency record. A task's *place* is its row in its sequence. A *recheck* is a scheduled sweep
-of a sequence or resource key, and until then its state may be out of date.
+A *receipt* is here an idempotency record. A task's *place* is its row in its sequence.
 """
 
 from collections.abc import Iterator
@@ -66,6 +65,7 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
     tokens_increase = tokens == sorted(set(tokens))
     if not tokens_increase or any(token > task.task_token for token in tokens):
         yield f"has the fencing token {task.task_token}, but its attempts have {tokens}"
+    # A recovery raises the fencing token to its own timestamp, which exceeds every token issued before a restore.
     if task.task_token < (task.restored_at or 0):
         yield f"was marked by the recovery {task.restored_at}, but has the lower fencing token {task.task_token}"
     live = [row.attempt_id for row in attempt_rows if row.state == AttemptState.RUNNING]
@@ -75,6 +75,11 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 
 
 def leases() -> Iterator[Finding]:
+    """Checks that a lease ends by `stop_by`, the time limit plus a grace period.
+
+    A task that `keeps_place` is exempt. It stays RUNNING for as long as its code runs, for example so that no task with
+    the same key starts beside it.
+    """
     rows = walk(
         f"SELECT {TASK_COLUMNS},"
         " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
@@ -118,7 +123,11 @@ def ownership() -> Iterator[Finding]:
 
 
 def debounce() -> Iterator[Finding]:
-    """A replaced task must be canceled and never started, unless it was UNKNOWN and a newer call ran in spite of it."""
+    """Checks that a task which a debounced call has replaced is canceled and never started.
+
+    The exception is an UNKNOWN task that the newer call has *passed*, by running in spite of it. That call's
+    `follows_id` names it.
+    """
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.superseded_by,"
         " CASE WHEN s.queue_id <> t.queue_id OR sh.handler <> h.handler THEN 1 ELSE 0 END,"
@@ -174,7 +183,7 @@ def receipts() -> Iterator[Finding]:
     )
     for key, created_at, task_id, stored_task_id, is_same_queue, has_event, has_entry, deleted_until in rows:
         if stored_task_id is None:
-            # `deleted_until` is the newest succeeded task that retention deleted early.
+            # Retention can delete succeeded tasks early, and has done so up to the ID `deleted_until`.
             may_be_pruned = created_at <= tasks_from or task_id <= (deleted_until or "")
             missing = [] if may_be_pruned else ["its task"]
         else:
@@ -188,10 +197,10 @@ def receipts() -> Iterator[Finding]:
 
 
 def lanes() -> Iterator[Finding]:
-    """Checks that only the first waiting tasks of a resource key are claimable (KEYED), one for each free permit.
+    """Checks that only the first waiting tasks of a resource key are claimable, one for each free permit.
 
-    The others are HELD. A claimable task without a permit is harmless, because the claim blocks it when it locks the
-    key.
+    The others are *blocked*. A claimable task without a permit is harmless, because the claim blocks it when it locks
+    the key. `k.held` counts the permits in use.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
@@ -259,6 +268,7 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
 
 
 def feed() -> Iterator[Finding]:
+    """Checks that no event lies beyond the feed's last position (`orbit_event_head`)."""
     with reading() as tx:
         rows = tx.rows(
             "SELECT n.namespace_id, h.position, (SELECT MAX(e.position) FROM orbit_event e"

@@ -3,8 +3,7 @@
 A *once-only* step must not run twice, and is recognized by its `begun_at`. A task's *records* are its rows of
 `orbit_step`, which also store its signals and waits. A starting attempt receives them all in one WebSocket *frame*,
 which limits their total size. A *gather* submits children and waits for them, and a *part* is a record that lists some
-of those children. A *flow* is a task that runs a chain, a group or a chord. A *replay* is a new task that repeats an
-ended one, its *original*.
+of those children. A replay *continues* its original, and inherits its records and children, unless it *starts over*.
 
 The *roots* of a cancel are the tasks that its caller names. A *blocker* is a task whose end would let another start. A
 large cancel makes two *passes*, and leaves the blockers to the second. A task that several calls share is canceled only

@@ -1,11 +1,11 @@
 """Wakes parents whose children have all ended, and counts a task's children and unfinished descendants.
 
-The children's states are read while the parent is locked, instead of being counted, so the parent is woken even if its
-last two children end concurrently. Ending a child adds no work to its own transaction: a hint after the commit wakes
-the parent quickly, and a sweep over all waiting parents covers lost hints.
-
 A waiting parent *watches* only its newest unfinished child (`orbit_wait.child_id`). When that one has ended, the parent
-is woken, or watches the next.
+is woken, or watches the next. The children's states are read while the parent is locked, so it is woken even if its
+last two children end concurrently.
+
+Ending a child adds no work to its own transaction: a hint after the commit wakes the parent, and a sweep over all
+waiting parents (`_overdue`) covers lost hints.
 
 A tree can be of any size, so the count of descendants stops after `EXAMINED_MAX` tasks or `QUERIES_MAX` queries.
 """

@@ -1,9 +1,9 @@
 """Decides which recorded steps and signals a replay inherits, and copies them.
 
 An operator can leave some records out with `Edits`. The original's records never change, so they still show what went
-wrong. Once-only steps and gathers survive every edit, and only a replay with `steps=False` repeats their work.
+wrong. Once-only steps and gathers survive every edit, and only starting over repeats their work.
 
-An `Activity` is one step, wait or gather, with the `first` and the `last` of its records.
+An `Activity` is one step, wait or gather, with the `first` and the `last` of its records. `last` is None until it ends.
 """
 
 import json
@@ -96,8 +96,8 @@ class Records:
                 discarded.append(wait.first)
                 if wait.last is not None:
                     discarded.append(wait.last)
-        # These records oblige a later attempt to submit again the children that the task submitted from its own threads
-        # or asyncio tasks. Edited input may lead to other children.
+        # A task records each child that it submits from a *branch*, one of its own threads or asyncio tasks, and a
+        # later attempt must submit those again. Edited input may lead to other children.
         if edits != NO_EDITS:
             discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
         discarded_names = {step.name for step in discarded if step.begun_at is None}
@@ -216,6 +216,7 @@ def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[
 
 
 def has_entered_result(task_id: str) -> bool:
+    """Whether an operator has entered a step's result."""
     return Step.objects.filter(task_id=task_id, state=StepState.DONE, decided_by__isnull=False).exists()
 
 

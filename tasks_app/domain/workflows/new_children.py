@@ -1,8 +1,7 @@
 """Admits a task that is submitted as a child: its parent must be running, and must not have submitted it already.
 
-The replay of a parent must not repeat the children of the tasks that it continues. A child's idempotency key contains
-its parent's ID, so the replay submits the same child under a new key. The earlier child is found by putting the
-original's ID in place of the replay's.
+A replay must not repeat the children of the tasks that it continues. A child's idempotency key contains its parent's
+ID, so the earlier child is found by putting the original's ID in place of the replay's.
 """
 
 from collections.abc import Callable, Mapping
@@ -52,7 +51,8 @@ def admit(tx: Tx, principal: Principal, locked: Mapping[str, TaskRow], submissio
     parent = locked.get(request.parent_task_id)
     if parent is not None:
         _require_in_scope(principal, parent)
-    is_recovered = submission.recovered_id is not None  # The restore has erased the attempt that submitted it.
+    # A recovery resubmits the task, after a restore has erased its parent's attempt.
+    is_recovered = submission.recovered_id is not None
     if parent is None or not (is_recovered or _may_publish(tx, principal, parent, request)):
         reason = "is not the current token of a running parent"
         message = "the parent is not running under this fencing token"
@@ -71,7 +71,7 @@ def _require_in_scope(principal: Principal, parent: TaskRow) -> None:
 
 
 def _may_publish(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
-    """Whether the token is that of a running attempt, or of atomic work whose children an inquiry submits."""
+    """Whether the token is that of a running attempt, or of an atomic one whose children an inquiry submits."""
     if parent.namespace_id != principal.namespace_id or str(parent.fencing_token) != request.parent_fencing_token:
         return False
     if parent.state is TaskState.RUNNING:

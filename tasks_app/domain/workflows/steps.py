@@ -119,7 +119,7 @@ class _Step:
     size: int = 0
     result: str | None = None
     attempt: int = 0
-    begun_at: int | None = None  # only for a once-only step
+    begun_at: int | None = None
     done_at: int | None = None
     decided_by: str | None = None  # the operator who entered the result
     # For a step with a reconcile function: how long its effects may take to arrive, and what to ask the worker.
@@ -178,7 +178,7 @@ class TaskSteps:
         added_bytes = size if step is None else max(0, size - step.size)
         if state in (StepState.OPEN, StepState.DONE):
             is_outcome_copy = name.endswith(_OUTCOMES_SUFFIX)
-            if not is_outcome_copy:  # One copy does not displace another (see `_make_room`).
+            if not is_outcome_copy:  # One copy does not displace another.
                 self._make_room(added_bytes, is_new=is_new)
             self._require_budget(added_bytes, is_new=is_new)
         if state is not StepState.UNDONE:

@@ -1,14 +1,11 @@
 """Finds the descendants that a cancel covers, one generation at a time (docs/internals/decisions/workflows.md).
 
-The walk leaves out two kinds of task, together with their own descendants: a child that undoes its parent's work, and a
-debounced task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls from
-the task's *merge*, the record of the calls that share it. A replay *continues* its original if it has inherited the
-original's children, which are still linked to the original.
+The walk leaves out two kinds of task, with their descendants: a child that undoes its parent's work, and a debounced
+task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls from the
+task's *merge*, the record of the calls that share it.
 
 A walk that runs out of time stores the rest of its generation as a *remainder*, and the next call continues there. A
 remainder only saves reading, so it is harmless to lose one.
-
-The blockers are running tasks, tasks that have a resource key's permit, and tasks with later ones in their sequence.
 """
 
 import json
@@ -38,7 +35,7 @@ from tasks_app.states import FINAL_STATES, LEASED, TaskState
 _COLUMNS: Final = f"t.task_id, t.queue_id, t.state, t.replayed_as, t.superseded_by, {MERGE_ID_SQL}"
 _WITHDRAWALS_MAX: Final = 200
 
-ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND  # after this time, a cancel's second pass is no longer expected
+ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND
 
 
 class Root(NamedTuple):
@@ -74,7 +71,10 @@ def take_remainder(root_id: str, root: Root) -> list[str]:
 
 
 class TreeWalk:
-    """One walk below several roots. Its dictionaries map task IDs to their roots."""
+    """One walk below several roots. Its dictionaries map task IDs to their roots.
+
+    A generation has the children of `parents`, and the tasks in `by_id`, such as replays, which no such link leads to.
+    """
 
     def __init__(self, principal: Principal, roots: Mapping[str, Root]) -> None:
         self._principal = principal
@@ -121,6 +121,7 @@ class TreeWalk:
     def _descend(
         self, parents: dict[str, str], by_id: dict[str, str], seen: set[str], *, is_whole: bool
     ) -> Iterator[list[Member]]:
+        """`is_whole` means that the walk began at the roots, and not at a remainder."""
         has_met_ended_task = False
         while parents or by_id:
             members = [member for member in self._read(parents, by_id) if member.task_id not in seen]
@@ -198,8 +199,8 @@ def defer_blockers(
 ) -> set[str]:
     """Returns the IDs of the blockers among locked, cancelable tasks, and keeps the first pass from waking them.
 
-    The first pass may cancel the earlier tasks of a blocker's sequence, or a blocker's children. Either would normally
-    wake the blocker. It stays asleep instead, but only for `ABANDONED_AFTER_US`, in case the second pass never comes.
+    The first pass may cancel a blocker's children, or the earlier tasks of its sequence. Either would normally wake it.
+    It stays asleep instead, but only for `ABANDONED_AFTER_US`, in case the second pass never comes.
 
     `with_descendants` names the tasks whose descendants the cancel covers too. Those in `parents_last` count as
     blockers if they have children, so that they end after their descendants.
@@ -222,6 +223,7 @@ def defer_blockers(
 
 
 def _parents_among(tx: Tx, rows: Sequence[TaskRow]) -> set[str]:
+    """Returns the tasks that have children, or may have inherited some."""
     parents = _with_children(tx, {row.task_id for row in rows if row.attempts})
     replays = [row for row in rows if row.replayed_from]
     original_ids = {task_id for row in replays for task_id in (row.replayed_from, row.first_task_id) if task_id}

@@ -61,7 +61,7 @@ class Cancel:
     actor: Actor
     reason: str | None = None
     scope: Scope = Scope.TASK
-    revision: int | None = None  # None accepts any
+    revision: int | None = None
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
@@ -94,6 +94,7 @@ class Cancellations:
         return [task_id for task_id, its_outcome in self.outcomes.items() if its_outcome is outcome]
 
     def leading(self, task_ids: Sequence[str]) -> list[str]:
+        """Returns the tasks before the first one that is UNFINISHED or was not reached."""
         return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
 
     def update(self, later: Cancellations) -> None:
@@ -119,7 +120,8 @@ def cancel_tasks(
 ) -> Cancellations:
     """Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
 
-    The cancel of a task that was replayed applies to its latest replay.
+    The cancel of a replayed task applies to its latest replay, and to the descendants of the earlier ones if its scope
+    includes any. The results are under the IDs that the caller named.
     """
     replayed = _replay_chains(principal, cancels)
     roots = {task_id: cancel for task_id, cancel in cancels.items() if task_id not in replayed}
@@ -185,8 +187,7 @@ def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
     request = _latest_request(parent)
     if _TREE_MARK not in request:
         return None
-    # A standing cancel is a stored bulk cancel, which also cancels tasks as they are submitted. In that form, this one
-    # takes the same path.
+    # A late child is canceled on arrival, as by a standing cancel, so it takes that form.
     return StandingCancel(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 
@@ -207,7 +208,7 @@ class _Pass:
             if cancel.scope is not Scope.TASK and task_id not in done.errors and task_id not in done.spared
         }
         self._canceled_ids = set(done.task_ids(Outcome.CANCELED))
-        # A large tree that an earlier call has left unfinished comes last, so that it does not hold up the others.
+        # A large tree whose remainder an earlier call has stored comes last, so that it does not hold up the others.
         resumed = with_remainders(roots) if self._is_first else {}
         others = {task_id: root for task_id, root in roots.items() if task_id not in resumed}
         is_complete = self._walk(others, done, is_over)

@@ -51,10 +51,9 @@ class AttemptRef:
     attempt_id: str
     fencing_token: int
     namespace_id: str
-    # The claim has started the attempt, but its code never ran, so a release must undo that start. Either the offer was
-    # not sent, or the worker says so.
+    # True in a release that must undo the attempt's start: the claim has started it, but its code never ran.
     unsent: bool = False
-    # Allows that even for a task that is not safe to repeat, because claims for this session start those too.
+    # Allows `unsent` for a task that is not safe to repeat, if this session's claims start those too.
     may_be_unsafe: bool = False
     queue_scope: frozenset[str] | None = None
 
@@ -257,5 +256,5 @@ class Result:
     code: str = "INVALID_ARGUMENT"
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
     next: Result | None = None
-    # Only with the answer LOST to a renewal: the worker need not stop this Celery task, as nothing replaces it yet.
+    # Only with LOST to a renewal: the worker may keep running this Celery task, as no retry or replay replaces it.
     may_continue: bool = False

@@ -36,7 +36,7 @@ class Contender(NamedTuple):
 class Tiered(Protocol):
     @property
     def tier(self) -> int:
-        """The negated priority in a STRICT namespace, so a task is urgent if it is below 0. Otherwise 0."""
+        """The negated priority under STRICT, and otherwise 0."""
 
 
 def choose[T: Tiered](

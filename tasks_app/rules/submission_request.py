@@ -1,12 +1,11 @@
 """Parses and validates a submitted task, and computes the digest that identifies a repeated submission.
 
 `TaskRequest` declares its fields. Validation has three stages:
+
 - Structure (`read_task`, `read_batch`): fields, JSON types, `null` and encodings. An error rejects a whole batch.
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
   repeated request gets its first answer however late it arrives.
-
-Each debounced call replaces its group's waiting task and restarts the wait, until `max_wait_ms` after the first.
 """
 
 import hashlib
@@ -154,15 +153,15 @@ def resolve_times(
 
 
 def time_of_call(now_us: int, enqueued_at: int | None) -> int:
-    """The sender's clock may be ahead."""
+    """Returns when the call was made, but no later than now, because the sender's clock may be ahead."""
     return now_us if enqueued_at is None else min(enqueued_at, now_us)
 
 
 def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:
-    """A copy of a task loses the unique key if its payload has changed.
+    """Returns the unique key for an edited copy of a task: None if the payload has changed.
 
-    A key may be derived from the payload, such as "invoice-7". If the copy were edited to handle invoice 8 and kept the
-    key, later calls for invoice 7 would join it, and their work would never be done.
+    A key may be derived from the payload, such as "invoice-7". If a copy for invoice 8 kept it, later calls for invoice
+    7 would join that copy, and their work would never be done.
     """
     if key is None:
         return None
@@ -176,7 +175,7 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
 
 
 def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
-    """Returns a digest that, unlike `digest`, shows which parts of two requests differ.
+    """Hashes the call and each option separately, so that a conflict can name what differs.
 
     It is None except for Django and App tasks.
     """
@@ -219,6 +218,7 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
             normalized.setdefault(name, value)
     if request.debounce is not None:
         normalized["debounce"] = [request.debounce.key, request.debounce.wait_ms, request.debounce.max_wait_ms]
+    # HALT is the default.
     if request.sequence_on_failure == HALT:
         del normalized["sequence_on_failure"]
     return normalized
@@ -242,11 +242,12 @@ class OpenGroup(NamedTuple):
 
 
 def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
+    """Each debounced call restarts the wait, until `max_wait_ms` after the first of its group."""
     after_wait = now_us + debounce.wait_ms * US_PER_MS
     if group is None or debounce.max_wait_ms is None:
         return after_wait
     latest = group.began_at + debounce.max_wait_ms * US_PER_MS
-    # The result may lie in the past. If each call made an overdue group due now, it would go to the back of the queue
-    # every time, and never run. But a call with a shorter `max_wait_ms` must not make it due earlier either.
+    # An overdue group keeps its past due time. If each call made it due now, it would go to the back of the queue every
+    # time, and never run. `earliest` keeps a call with a shorter `max_wait_ms` from making it due earlier.
     earliest = min(now_us, group.due_at)
     return max(earliest, min(after_wait, latest))

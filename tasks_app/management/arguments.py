@@ -81,9 +81,9 @@ def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> di
 
 
 def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Returns the limits that were given, with None for the word `none`, which removes a limit.
+    """Returns the given limits, with None for the word `none`, which removes a limit.
 
-    The parser cannot return None for that word, because there None means that the option was omitted.
+    In the parser, None means that the option was omitted.
     """
     limits = {name: None if value == NONE else value for name, value in given(options, names).items()}
     if not limits:

@@ -48,7 +48,6 @@ def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[],
 
 
 def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, actor: Actor) -> dict[str, Any]:
-    """Writes a credentials file with the members that `issue` returns, and returns all its members."""
     # Only a loopback address is sure to be the clients' URL. Any other may be behind a load balancer.
     address = settings.ORBIT.http_addr
     url = settings.ORBIT.site_url or (f"http://{address}" if address.is_loopback and address.port else None)

@@ -24,7 +24,6 @@ class StartRated:
 
     @property
     def start_rate(self) -> tuple[int, int] | None:
-        """Returns the rate limit as (starts, per_ms), or None if there is none."""
         return None if self.start_rate_starts is None else (self.start_rate_starts, self.start_rate_per_ms)
 
 

@@ -1,4 +1,4 @@
-"""Thread pools for database work, with a bounded queue and a fair share for each caller, which a *key* identifies.
+"""Thread pools for database work, with a bounded queue and a fair share for each caller.
 
 Channels runs the database work of all sockets in one thread, so one stuck query would stop all lease renewals. The
 standard executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These
@@ -179,7 +179,6 @@ class BoundedPool:
             self._free.pop().put((job, queue))
 
     def _add_thread(self) -> bool:
-        """Returns False if the system refuses a thread."""
         inbox: _Inbox = SimpleQueue()
         name = f"{self.name}-{len(self._workers)}"
         worker = threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True)

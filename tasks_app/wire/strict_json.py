@@ -128,10 +128,7 @@ class JsonNode:
 
 
 def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonNode:
-    """Parses all of `body` as one JSON value. Raises InvalidArgument; `details` name the path and the rule.
-
-    A `str` is a frame whose UTF-8 was checked by the transport.
-    """
+    """Parses all of `body` as one JSON value. Raises InvalidArgument. A `str` is a frame that is already decoded."""
     text, encoded = _decode(body, depth_max)
     start = _after_white_space(text, 0)
     if start == len(text):

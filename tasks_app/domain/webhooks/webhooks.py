@@ -134,7 +134,6 @@ def _audited(columns: dict[str, str]) -> dict[str, str]:
 
 
 def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, Any] | None, **more: Any) -> None:
-    """If `columns` is None, the webhook is removed."""
     allowed(operator, Right.MANAGE_WEBHOOKS, hook)
 
     def run(tx: Tx) -> None:

@@ -1,8 +1,8 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
 A claim normally runs in the claim pool. To save a commit, it can instead be lent to the transaction that finishes the
-worker's attempts (`combined_claim`), or to one that accepts a task for an idle worker (`claim_for_new_work`). All three
-go through `_begin`. Only the claim's transaction runs in a thread.
+worker's attempts (`combined_claim`), or to one that accepts a task for an idle worker (`claim_for_new_work`). Only the
+claim's transaction runs in a thread.
 
 The dispatcher also turns hints into announcements, and tells the event tail which events it needs.
 """
@@ -96,7 +96,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def _notice_free_slot(self, registration: Registration, capacity: int) -> None:
-        # A worker fills its slots before its reserve.
+        # A worker fills its slots first, so it has a free one if it wants more than its reserve.
         if capacity > registration.connection.reserve:
             self._last_claims.slot_freed(registration.claimant)
 
@@ -145,7 +145,7 @@ class Dispatcher:
 
     @property
     def awaits_work(self) -> bool:
-        """Whether a worker has run out of tasks, and other servers have not been claiming the new ones first."""
+        """Whether a worker has run out of tasks, and this server is not losing the races for new ones."""
         return self.races.is_winning and not self._last_claims.exhausted_queues.isdisjoint(
             self._scheduler.suspended_queues()
         )
@@ -193,8 +193,6 @@ class Dispatcher:
     async def _run_in_pool(self, request: ClaimRequest) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
-    # -- Claims that are lent to another transaction
-
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
         """Lends the next claim, if it is for a connection whose attempts are about to end.
 
@@ -231,7 +229,7 @@ class Dispatcher:
         return turn
 
     def has_run_out(self, queue_id: str) -> bool:
-        """Whether the queue's last claim wanted more tasks than there were. Any thread may ask."""
+        """Whether the queue is exhausted. Any thread may ask."""
         return queue_id in self._last_claims.exhausted_queues
 
     def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
@@ -256,12 +254,13 @@ class Dispatcher:
         return request
 
     def _allocation_for(self, claimant: Claimant) -> Allocate:
+        """Returns the function that chooses a claim's tasks. Under STRICT, queues share a tier by weight."""
         if claimant.policy is Policy.STRICT:
             return Allocation(self._credits, claimant.namespace_id)
         return in_order
 
     def _throttle(self, application_id: str) -> None:
-        """Gives the application no further turn until the throttle, which slows tenants in an overload, admits it.
+        """Gives the application no further turn until the throttle admits it.
 
         The claim that has just begun is not delayed, because it counts towards the server's limit of running claims.
         """
@@ -287,6 +286,7 @@ class Dispatcher:
             else:
                 self._claim_committed(turn, connection, outcome, began_ns)
                 if isinstance(allocate, Allocation):
+                    # This stores the queues' positions in their weighted round robin.
                     allocate.keep()
             self._dispatch_soon()
 

@@ -16,8 +16,6 @@ class LastClaims:
     def __init__(self, scheduler: ClaimScheduler) -> None:
         self._scheduler = scheduler
         self.backlogged_queues: set[str] = set()
-        # A queue is *backlogged* if its last claim was full, *exhausted* if that ran out of tasks, and *limited* if a
-        # limit may have stopped it.
         self.exhausted_queues: set[str] = set()
         self.limited_queues: set[str] = set()
         self.limited_applications: set[str] = set()

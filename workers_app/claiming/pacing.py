@@ -1,7 +1,4 @@
-"""Limits a connection's speculative claims in each cycle, so that idle workers do not poll constantly.
-
-A claim is exempt if work was announced or its connection's last claim was full, except under `Pacing.LITERAL`.
-"""
+"""Limits a connection's speculative claims in each cycle, so that idle workers do not poll constantly."""
 
 from workers_app.claiming.rounds import Connection, Pacing, Waitlist
 

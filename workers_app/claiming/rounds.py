@@ -91,6 +91,7 @@ class Connection:
 
     @property
     def has_backlog(self) -> bool:
+        """Whether its next claim expects tasks, and so is not speculative."""
         return self.last_claim_was_full and self.capacity_grew_since_claim
 
     def subtract_capacity(self, claimed: int) -> None:
@@ -145,10 +146,11 @@ class Waitlist:
 
     @property
     def is_aware_of_work(self) -> bool:
-        """Whether a further announcement of work would change nothing."""
+        """Whether a further announcement would change nothing."""
         return self.announced_since_claim is Announced.CERTAIN_WORK and self.expects_work and not self.is_suspended
 
     def serves(self, *, paced: bool) -> bool:
+        """A paced connection is served only if its claim would not be speculative."""
         if self.is_suspended:
             return False
         return not paced or (self.expects_work and self.pacing is Pacing.WORK)

@@ -227,8 +227,8 @@ class ClaimScheduler:
     ) -> None:
         """Records a claim, and suspends its waitlist if another would find nothing.
 
-        `exhausted` means that no more tasks were available, and `needs_free_slot` that the next is too slow for a
-        reserve. The urgent capacity shrinks as if all the tasks were urgent, so correct it with `request`.
+        `needs_free_slot` means that the next task is too slow to prefetch. The urgent capacity shrinks as if all the
+        tasks were urgent, so correct it with `request`.
         """
         self._require_running(turn)
         if not 0 <= claimed <= turn.limit:

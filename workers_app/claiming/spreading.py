@@ -8,9 +8,8 @@ that it has left before, or for tasks that would have to wait in its reserve.
 may be the only worker. Every server claims for its free slots once per cycle, so no other worker is free for such a
 task, and servers need not tell each other which workers are silent.
 
-`Races` saves futile claims. A claim loses a *race* if another server took the announced task first. Each loss makes the
-server skip one more tick between polls of a busy event tail, and each success one fewer. The connection with the
-shortest interval decides, because no other server may serve its queues.
+`Races` saves futile claims. Each lost race makes the server skip one more tick between polls of a busy event tail, and
+each success one fewer. The connection with the shortest interval decides, because no other server may serve its queues.
 """
 
 from bisect import bisect_left
@@ -29,7 +28,7 @@ from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Lane
 from workers_app.connected_workers import workers_at
 
-PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to other workers, unless the cycle is shorter.
+PATIENCE_SECONDS_MAX: Final = 1.0
 # If the other workers do not take a task in that time, this worker leaves them nothing for this long.
 SUSPENSION_SECONDS: Final = 5.0
 # If a prefetching worker finds that it need not leave any task, it skips that check for this long.

@@ -99,6 +99,7 @@ def _share_tier(
 
 
 def _competing(left: Mapping[str, int], credit: dict[str, int]) -> list[str]:
+    """Also resets the credit of the queues that have no candidates left."""
     for queue in left:
         if left[queue] <= 0:
             credit[queue] = 0

@@ -37,8 +37,6 @@ class Waitlists:
         self._tickets = count(1)
         self.suspended: OrderedDict[Waitlist, None] = OrderedDict()  # least recently used first
 
-    # -- Members: a waitlist exists for as long as a registered connection may wait on it
-
     def add_member(self, application: Application, claimant: Claimant, *, is_silent: bool = False) -> Membership:
         """Returns the claimant's waitlists, and keeps them until `remove_member`. Under STRICT, one claim covers all of
         a worker's queues, so they share one.
@@ -180,8 +178,8 @@ def _locations_of(waitlist: Waitlist) -> Iterator[Location]:
 class PendingRequests:
     """Limits how many requests for tasks are waiting or running (`ORBIT_CLAIM_PENDING`).
 
-    At the limit, a new request displaces one that cannot be served now. The request that has no place is *unqueued*. It
-    waits at least until the next cycle, and then goes before all newer requests, so that none starves.
+    At the limit, a new request displaces one that cannot be served now. An unqueued request waits at least until the
+    next cycle, and then goes before all newer ones, so that none starves.
 
     A connection has at most one request, so it stands for its request here.
     """

@@ -252,8 +252,8 @@ class AttemptMessages:
     async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
         """Returns the ids of the attempts that were released.
 
-        If a claim has started one, its release is retried during an outage, because the end of its lease would count as
-        a loss.
+        If a claim has started one, its release is retried during an outage, because its lease would otherwise count as
+        lost.
         """
         # Callers choose the attempts before this coroutine runs, and an offer may have gone out since.
         attempts = [attempt for attempt in attempts if not (attempt.is_running and attempt.is_delivered)]

@@ -52,7 +52,7 @@ class CommitQueue[T: Item]:
         )
 
     async def run(self, items: Sequence[T], *, application_id: str) -> Sequence[Result]:
-        """Returns the results after the commit. Raises PoolSaturated or the database's error."""
+        """Returns the results after the commit."""
         results = list(await self._batcher.run(items, key=application_id))
         give_up_at = time.monotonic() + TRANSACTION_SECONDS_MAX
         pause = LOCKED_PAUSE_SECONDS_MIN

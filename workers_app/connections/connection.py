@@ -186,7 +186,7 @@ class WorkerConnection:
         await self._transport.close(code.value, reason)
 
     async def lost(self, by_socket: Closure | None = None) -> None:
-        """Handles the disconnect. `by_socket` says why the server's socket has closed by itself."""
+        """`by_socket` says why the server's socket has closed by itself."""
         closure = self._closure or by_socket
         self._state = State.CLOSED if self.has_started_closing else State.LOST
         self._hello_wait.stop()

@@ -44,8 +44,7 @@ class _Queue[Item, Result]:
 
 
 class Batcher[Item, Result]:
-    """Batches requests. `transaction` returns a result for each item, and `splits` says whether a failed batch may be
-    retried in parts.
+    """`transaction` returns a result for each item, and `splits` says whether a failed batch may be retried in parts.
 
     A transaction uses the first of `pools` that has an idle thread, so a batcher can own one thread and borrow more.
     """

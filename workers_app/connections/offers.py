@@ -4,8 +4,7 @@ The dispatcher passes claimed tasks to `deliver`, and their offers wait in an `O
 them. A claim either reserves a task, which the worker must then `start`, or starts it at once.
 
 Unsafe starts are made only in a backlog of short tasks. If the worker dies while one is withheld, the task cannot have
-run, and is queued again instead of becoming UNKNOWN. A task *suits* an unsafe start if the claim made one, or would
-have with more room.
+run, and is queued again instead of becoming UNKNOWN.
 """
 
 import asyncio
@@ -35,14 +34,12 @@ from workers_app.sessions import OpenedSession
 # How long a silent worker gets only the tasks that others leave. By default, a frozen worker is disconnected sooner.
 # One that still answers pings may just be waiting for an offer.
 SILENCE_US_MAX = 60 * US_PER_SECOND
-# A worker that finishes nothing for a twentieth of the time of a reservation may be stuck or dead. It then gets no
-# unsafe starts, and its withheld tasks are released.
+# A worker *stalls* if it finishes nothing for a twentieth of the time of a reservation. It may be stuck or dead, so it
+# gets no unsafe starts, and its withheld tasks are released.
 STALLS_PER_RESERVATION = 20
 
 
 class Offers:
-    """`on_released` is called after unsent offers were released."""
-
     def __init__(
         self,
         hello: Hello,
@@ -161,20 +158,20 @@ class Offers:
     def _must_wait(self, offer: Offer) -> bool:
         if not self._owned.suiting_unsafe_starts:
             return False
-        # Offers also wait until a withdrawn unsafe start is released. If this server died after sending a later one,
-        # the resuming worker could not tell that it never got that attempt.
+        # Offers also wait until a withdrawn unsafe start is released, or a later one would overtake it (see
+        # `OfferQueue`).
         if any(attempt.stage is Stage.WITHDRAWN and attempt.is_unsafe_start for attempt in self._owned):
             return True
         attempt = self._owned.get(offer.task.attempt_id or "")
         return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
 
     def withdraw_withheld(self, queue_id: str = "") -> None:
-        """Releases the withheld tasks of one queue, or of all. To *withdraw* is to release before the offer is sent."""
         self.withdraw(
             [attempt for attempt in self._owned if attempt.is_withheld and queue_id in ("", attempt.queue_id)]
         )
 
     def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
+        """Releases the tasks that a failed claim may have started."""
         attempts = [OwnedAttempt.of(task, is_delivered=False) for task in tasks if task.state is TaskState.RUNNING]
         for attempt in attempts:
             attempt.suits_unsafe_start = True
@@ -197,8 +194,8 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases stale offers, and ends the restriction of a long-silent worker, which may just be idle. Until it
-        sends a message, claims only reserve for it.
+        """Releases stale offers, and lets a long-silent worker get any task again. Until it sends a message, claims
+        only reserve for it.
         """
         if self._unsent or self._unsent.is_sending:
             self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])
@@ -288,8 +285,8 @@ def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
 class OfferQueue:
     """The unsent offers. `on_stopped` is called whenever sending stops, even after an error.
 
-    An offer that `must_wait` keeps back all those behind it, because a resuming worker infers from the greatest ID that
-    it has received which offers it never got.
+    An offer that `must_wait` keeps back all those behind it. If this server dies, the resuming worker infers from the
+    greatest ID that it has received which offers it never got.
     """
 
     def __init__(
@@ -347,8 +344,6 @@ class OfferQueue:
 
 
 class Capacity(NamedTuple):
-    """The limits that a worker has announced in `hello` and `resize`."""
-
     total: int = 0
     reserve: int = 0
     normal_reserved_slots: int = 0

@@ -1,8 +1,5 @@
 """Tracks the attempts that one connection owns, and when each lease, deadline or timeout expires.
 
-A claim may start an attempt, so one can be running before its offer is *delivered* to the worker. Until then, it counts
-as *unstarted*. `suits_unsafe_start` means that the claim made an unsafe start, or would have with more room.
-
 Times are by the database's clock. This is only bookkeeping: the database decides who may run a task.
 """
 
@@ -24,7 +21,7 @@ ExpiryReason = RevokeReason | CancelReason
 
 class Stage(Enum):
     QUEUED = auto()  # Its offer has not been sent.
-    WITHDRAWN = auto()  # Its offer will never be sent, and it is being released.
+    WITHDRAWN = auto()
     OFFERED = auto()
     REPORTED = auto()  # Its `finish` has arrived, so it occupies no slot.
 

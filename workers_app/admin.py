@@ -90,7 +90,7 @@ credentials.register_connection_lookup(_workers_with)
 
 
 def _contains(column: str, text: str) -> Q:
-    """Matches case-sensitively. LIKE is much faster on MariaDB but ignores case on SQLite, so INSTR follows it."""
+    """Matches case-sensitively. LIKE is much faster on MariaDB but ignores case on SQLite, so StrIndex confirms it."""
     return Q(**{f"{column}__contains": text}) & Q(GreaterThan(StrIndex(column, Value(text)), 0))
 
 

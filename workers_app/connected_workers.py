@@ -58,7 +58,7 @@ class ListedWorker(NamedTuple):
 def page(
     principal: Principal, queue_id: str | None, app_version: str | None, limit: int, after: str | None
 ) -> tuple[list[ListedWorker], str | None]:
-    """Returns workers, and the session ID to continue after. Raises NotFound or PermissionDenied for the queue."""
+    """Returns workers, and the session ID to continue after."""
     sessions = sessions_at(database_now_us()).filter(namespace_id=principal.namespace_id, pk__gt=after or "")
     if queue_id is not None:
         sessions = sessions.filter(queue_ids__contains=queues.get(principal, queue_id).pk)

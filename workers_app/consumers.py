@@ -67,8 +67,8 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         await self.scope["wait_for_reader"]()
 
     async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
-        """Replaces Channels' loop, which skips `disconnect` after an error. For each frame, it also creates an asyncio
-        task, and closes old database connections in a thread that all sockets share.
+        """Replaces Channels' loop, which skips `disconnect` after an error. For each frame, that loop also creates an
+        asyncio task, and closes old database connections in a thread that all sockets share.
         """
         self.scope, self.base_send = scope, send
         message = await receive()  # websocket.connect

@@ -1,6 +1,6 @@
 """Polls the events that other servers committed, and publishes them as hints.
 
-It may miss an event that commits after newer ones were read, which delays work by at most one cycle.
+It may miss an event that commits after newer ones were read, which delays work until the next periodic claim.
 
 This process's own events are skipped, by task and state. The task alone is not enough: one that was accepted here often
 finishes on another server a moment later, and a local worker may be waiting for its permit.
@@ -80,8 +80,8 @@ class EventTail:
         return self._after is not None and event_id <= self._after
 
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
-        """Returns the events since the last read. Beyond `ROWS_MAX`, the oldest are skipped: a server that busy is
-        claiming anyway.
+        """Returns the events since the last read, or only those of `interest`. Beyond `ROWS_MAX`, the oldest are
+        skipped: a server that busy is claiming anyway.
         """
         look_back_us = OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US
         floor = ids.id_floor(now_us - look_back_us)

@@ -2,10 +2,11 @@
 
 - `_tick`: leases, deadlines and timeouts that have passed, and other servers' events;
 - `_watch`: sessions that were taken over, invalid credentials, paused queues and due inquiries;
-- `_scan`: room for urgent tasks, and work in the queues that no claim has tried in this cycle.
+- `_scan`: room for urgent tasks, and work in the queues that no claim has tried lately.
 
-An idle server is *quiet*: it ticks rarely, and PostgreSQL's notifications wake it (`PollPace`). An inquiry is
-*undeclared*, and is closed, if workers run its handler but none can answer it.
+An idle server is *quiet*: it ticks rarely, and PostgreSQL's notifications wake it. `pace` tracks that, and whether the
+notifications can be relied on. An inquiry is *undeclared*, and is closed, if workers run its handler but none can
+answer it.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ TAKEN_OVER = "the session was resumed on another connection"
 
 
 class WorkersHub:
-    """Serves the role `workers`. To shut it down, call `begin_drain`, wait for `is_drained`, and call `stop`."""
+    """To shut it down, call `begin_drain`, wait for `is_drained`, and call `stop`."""
 
     name = "workers"
 
@@ -285,7 +286,11 @@ class WorkersHub:
             await self._follow_events(now_us)
 
     def _take_poll(self) -> bool:
-        """Returns whether to read the event tail now. Call it once per tick, because it uses up a notification."""
+        """Returns whether to read the event tail now. Call it once per tick, because it uses up a notification.
+
+        A busy tail is read at every tick. If other servers keep claiming the tasks first (`races`), that gains little,
+        so some ticks are skipped, unless a client's long poll is waiting.
+        """
         is_requested = self.pace.take_read()
         if not self._tail.is_busy:
             return is_requested
@@ -311,9 +316,10 @@ class WorkersHub:
             self.dispatcher.work_found(skipped_queues)
 
     def _queues_to_skip(self) -> set[str]:
+        """Returns the queues whose new tasks need no hint, because they have a backlog."""
         if index_bookmarks.current() is not None:
-            # A claim begins its index scan at a *bookmark*. It would miss a new task before that, unless the task's
-            # hint moves the bookmark back.
+            # On PostgreSQL, claims may be starting their index scans at *bookmarks*. They would miss a new task before
+            # a bookmark, unless its hint moves that back.
             return set()
         skipped = self.dispatcher.backlogged_queues()
         for session in self._sessions():

@@ -27,10 +27,7 @@ class Right(Enum):
 def drain_session(
     operator: Operator, namespace_id: str, session_id: str, *, connection_id: str | None, reason: str
 ) -> bool:
-    """Requests a drain of the connection that the operator saw, and returns False if one was already requested.
-
-    Raises PermissionDenied or NotFound, or RevisionConflict if that connection no longer owns the session.
-    """
+    """Requests a drain of the connection that the operator saw, and returns False if one was already requested."""
     operator.require(Right.DRAIN)
     reason = clean_reason(reason)
     require_own_namespace(operator, namespace_id, ABSENT)
@@ -47,7 +44,7 @@ def drain_session(
 
 
 def drain_for(principal: Principal, session_id: str, *, actor: Actor, reason: str | None) -> WorkerSession:
-    """Requests a drain for a client of the API. Raises NotFound or PermissionDenied."""
+    """Requests a drain for a client of the API."""
 
     def run(tx: Tx) -> WorkerSession:
         connected = sessions_at(tx.now_us).filter(pk=session_id, namespace_id=principal.namespace_id)

@@ -74,6 +74,7 @@ class PollPace:
         self.note_activity()
 
     def note_activity(self) -> None:
+        """Keeps the timers at their normal interval for a while, without requesting a read."""
         self._active_until = monotonic() + ACTIVE_SECONDS
         for timer in self._timers:
             timer.resume()
@@ -99,9 +100,7 @@ class PollTimer:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
-        """Waits for `seconds`. With `quiet_seconds`, it waits that long instead, unless `resume` restores the normal
-        wait.
-        """
+        """Waits for `seconds`, or for `quiet_seconds` unless `resume` restores the normal wait."""
         self._resumed.clear()
         needs_normal_wait = True
         if quiet_seconds is not None and not self._hurried.is_set():

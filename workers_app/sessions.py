@@ -52,7 +52,7 @@ class OpenedSession:
 
 
 def open_session(principal: Principal, hello: Hello, *, node_id: str, connection_id: str) -> OpenedSession:
-    """Creates a session, or resumes the one in `hello`. Raises NotFound, PermissionDenied or Unauthenticated."""
+    """Resumes the session in `hello` if it still owns tasks or has only just disconnected, or else creates one."""
     queue_ids = _queue_ids(principal, hello.queues)
     capabilities = _register_handlers(principal.namespace_id, hello)
     # Generated outside the transaction, so that a retry after a lost COMMIT finds its own row and resumes it.
@@ -138,8 +138,9 @@ def close_session(
 ) -> bool:
     """Marks the session as disconnected, and releases its unstarted attempts.
 
-    Returns False if another connection has resumed it. The worker then keeps the reservations in that `welcome`.
-    Closing and resuming both lock the session's row, so no reservation is both listed and released.
+    Returns False if another connection has resumed it. The worker then keeps the reservations that the new connection's
+    `welcome` message lists. Closing and resuming both lock the session's row, so no reservation is both listed and
+    released.
     """
     session = WorkerSession.objects.filter(pk=session_id)
 
@@ -165,6 +166,7 @@ def close_session(
 
 
 def note_refusal(session_id: str, credential_id: str, closure: Closure) -> None:
+    """Records why a connection was closed before it could resume its session."""
     session = WorkerSession.objects.filter(pk=session_id, credential_id=credential_id)
     run_transaction(lambda tx: _store_closure(tx, session, closure))
 
@@ -206,7 +208,7 @@ class WatchReport:
 def watch(
     connected: Sequence[Connected], *, reserved_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
-    """`mark_seen` also writes the sessions' heartbeats."""
+    """Finds out what must end or change the connections. `mark_seen` also writes their heartbeats."""
     with reading() as tx:
         principals, rows = _read_by_credential(tx, connected)
         now_us = tx.now_us
@@ -250,7 +252,7 @@ def _read_by_credential(
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
-    """Reads a credential's principal, or None if workers may no longer use it, and its sessions."""
+    """The principal is None if workers may no longer use the credential."""
     credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
         "SELECT s.session_id, s.connection_id, s.drain_requested_at,"

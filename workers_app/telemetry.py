@@ -81,7 +81,6 @@ def connection_lost(*, session_id: str | None, reserved: int, running: int) -> N
 
 
 def failed(what: str, error: BaseException) -> None:
-    """Logs an outage or overload as one rate-limited line, and any other error with its traceback."""
     if is_busy(error):
         database_failed(what, error)
     else:

@@ -31,7 +31,7 @@ class Yields:
         self._check_again: set[Session] = set()
 
     def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
-        """A `handler_ref` of 0 means that the new task's handler is unknown."""
+        """A `handler_ref` of 0 means any handler."""
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:

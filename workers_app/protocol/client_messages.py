@@ -283,7 +283,7 @@ def _error(sent: frames.ErrorReport | None) -> ErrorReport | None:
 
 
 def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]]:
-    """Returns the message, and the faults of its stand-ins by index. Raises InvalidArgument or Malformed."""
+    """Returns the message, and the faults of its stand-ins by index."""
     members = root.members() if root.kind == "object" else {}
     kind, items = _word(members.get("type")), members.get("items")
     text, faults = root.raw, {}
@@ -319,7 +319,6 @@ def _repaired(item: JsonNode, declaration: Any, *, levels: int) -> tuple[str, Fa
 
 
 def _first_fault(variant: type[Message], texts: Mapping[str, str], *, depth_max: int) -> Fault | None:
-    """Returns why these members are not a valid `variant` of the item."""
     tagging = variant.__struct_config__
     for name, text in texts.items():
         if name != tagging.tag_field and name not in variant.__struct_encode_fields__:

@@ -7,7 +7,8 @@ poll in three cases:
 - Events have just arrived (`expect_events`). Their sender skips notifications for a moment, so more may follow.
 - A poll has found events that nothing had announced (`note_events`).
 
-Otherwise, if it has nothing else to do, it is *quiet*, and its timers wait longer.
+Otherwise it reads the events only on request. If it also has nothing else to do, it is *quiet*, and its timers wait
+longer.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from typing import Final
 
 from tasks_app.runtime.hints import SILENCE_SECONDS
 
-# Polling must outlast the sender's silence after a notification, and the look back for events that committed late.
+# Polling must outlast the sender's silence after a notification, and each read's search for late commits.
 ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS
 DISTRUST_SECONDS: Final = 300.0  # How long polling continues after events that no notification announced.
 OWN_SECONDS: Final = 2.5  # Events found this soon after this server has sent a notification may be its own.
@@ -30,9 +31,9 @@ class PollPace:
         self._timers: list[PollTimer] = []
         self._trusted_until = -inf
         self._active_until = -inf  # Until then, the timers keep their normal interval.
-        self._expected_until = -inf
-        self._announced_at = -inf  # by this server
-        self._unannounced_at = -inf
+        self._expected_until = -inf  # Until then, events may follow without a notification.
+        self._announced_at = -inf  # when this server last sent a notification
+        self._unannounced_at = -inf  # when a poll last found events that nothing had announced
         self._is_read_due = False
 
     @property
@@ -100,7 +101,7 @@ class PollTimer:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
-        """Waits for `seconds`, or for `quiet_seconds` unless `resume` restores the normal wait."""
+        """Waits for `quiet_seconds` if given, and otherwise for `seconds`. `resume` switches to the latter."""
         self._resumed.clear()
         needs_normal_wait = True
         if quiet_seconds is not None and not self._hurried.is_set():

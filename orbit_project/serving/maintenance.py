@@ -168,7 +168,7 @@ class IdlePoll:
 
 
 def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
-    """If the query fails, no loop counts as idle. Otherwise one locked table would stop them all."""
+    """Marks the idle loops. If the query fails, none is idle, or one locked table would stop them all."""
     idle: set[str] = set()
     try:
         idle = idle_loops({loop.name for loop in loops}, with_sequences=with_sequences)

@@ -29,11 +29,11 @@ from workers_app.claiming.waitlists import Location, PendingRequests, Waitlists
 class SchedulerLimits:
     claims_at_once: int = 4
     requests_max: int = 128  # waiting and running together
-    claims_per_cycle: int = 4
+    claims_per_cycle: int = 4  # speculative claims of one connection
     tasks_per_claim_max: int = 32
     cycle_seconds: float = 1.0
-    empty_answers_max: int = EMPTY_ANSWERS_MAX  # suspended waitlists
-    pacing: Pacing = Pacing.WORK
+    empty_answers_max: int = EMPTY_ANSWERS_MAX  # waitlists that an empty claim has suspended
+    pacing: Pacing = Pacing.WORK  # Under LITERAL, every claim counts as speculative.
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +98,7 @@ class ClaimScheduler:
         self._requests.admit_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
+        """Moves the connection to other waitlists, because silent workers have their own."""
         connection = self._connections[connection_id]
         previous = connection.membership
         connection.membership = self._waitlists.add_member(
@@ -141,6 +142,7 @@ class ClaimScheduler:
                 self._waitlists.rejoin(connection)
 
     def take_turns(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
+        """Begins the due claims. Within a round, the application with the fewest `running_attempts` goes first."""
         self._advance_cycle(now)
         turns: list[ClaimTurn] = []
         while self._is_claim_due():
@@ -284,7 +286,8 @@ class ClaimScheduler:
     ) -> None:
         """Resumes the waitlists that may have work now, and keeps their running claims from suspending them again.
 
-        Each argument narrows down the waitlists. The claim that follows is speculative unless the work `is_certain`.
+        Each argument narrows down the waitlists, `resource_key` to those that accept tasks with such a key. The next
+        claim is speculative unless the work `is_certain`.
         """
         locations: list[Location] = []
         if queue_id is not None:

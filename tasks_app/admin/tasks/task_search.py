@@ -2,6 +2,9 @@
 
 A scan could need many pages to reach an old task, so a mode first looks in an index where it can. `few_values` returns
 None if there are too many matches to list, and such a key or tag is *large*.
+
+A `Match` (`lists/search.py`) can shorten the scan: `key_range` bounds the task IDs, `candidates` lists likely ones, and
+`is_indexed` avoids scanning. With `is_final`, the other modes are ignored.
 """
 
 import re
@@ -55,6 +58,7 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
         SearchMode("handler", _("Handler"), _by_handler),
         SearchMode("prefix", _("Key prefix"), _by_key_prefix),
         SearchMode(SEQUENCE_MODE, _("Sequence"), _by_sequence),
+        # The page's menu omits the modes without a label.
         SearchMode("short-id", None, _by_short_id),
         SearchMode("unique", None, _by_unique_key),
     ]
@@ -181,7 +185,7 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
     """Matches the start of the key in each task's idempotency record.
 
     If neither the records nor the filtered tasks are few, the list scans, and `in_range` reads only the records that
-    were created at about the same time as each window's tasks.
+    were created at about the same time as the tasks being scanned.
     """
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")

@@ -101,7 +101,7 @@ class TasksRunNow(Endpoint):
         if not body.dry_run:
             verb = bulk_actions.RunNow(self.actor, body.reason)
             report = bulk_actions.run(self.principal, verb, revisions_by_id, is_over=lambda: False).complete()
-            made_due = sum(result is None for result in report.results.values())
+            made_due = sum(result is None for result in report.results.values())  # None means success.
         return self.respond(
             {
                 "matched": len(revisions_by_id),

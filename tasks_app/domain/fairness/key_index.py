@@ -71,14 +71,15 @@ def read_first_keys(
     skipped: Collection[tuple[str, Group]],
     extra_rows: int,
 ) -> Read[FirstKeys]:
-    """Returns the keys that could get one of the claim's slots, except the `skipped` backlogs.
+    """Returns the keys that could get one of the claim's slots.
 
-    A `Seek` is a lane and handler that the worker takes. Each reads `extra_rows` more backlogs.
+    It omits the `skipped` backlogs, which an earlier read found closed or without tasks. A `Seek` is a lane and handler
+    that the worker takes. Each reads `extra_rows` more backlogs.
     """
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
-    outdated = set(unwritten.keys)
+    outdated = set(unwritten.keys)  # Their stored shares are stale, so their slots are counted.
     # The row of a key that was just served still has its old rank, and can push a deserving key beyond the limit.
     just_served_keys = {key for key, change in changes.items() if change.claimed} | {
         turn.key for turn in unwritten.turns
@@ -146,7 +147,8 @@ def _reopen_due_keys(ledger: Ledger, queue_id: str, found: Iterable[Backlog], ca
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
     """Whether a read should check that each row has a task, which is slower, but faster than reading twice.
 
-    Servers that defer their changes leave the rows of emptied keys behind for a while.
+    Servers that defer their changes leave the rows of emptied keys behind for a while. Once a claim has met some
+    (`has_found_some`), the check stays on for `_CHECK_ROWS_SECONDS`.
     """
     if not deferred.applies_to(queue_id):
         return False
@@ -184,6 +186,7 @@ def _backlogs_query(
     *,
     skips_empty: bool,
 ) -> Query:
+    """Selects the backlogs that are due to reopen, the first open ones of each seek, and those of `changed` keys."""
     select = (
         "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
         f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"

@@ -175,7 +175,7 @@ def change_namespace_limits(operator: Operator, namespace: Namespace, changes: M
 
 
 def _require_unrestricted(operator: Operator, right: Right) -> None:
-    """The limits on plans and queues apply per namespace, so a tenant could evade them by adding namespaces."""
+    """Refuses restricted operators, who could evade a namespace's limits on plans and queues by adding another."""
     operator.require(right)
     if operator.application_ids is not None:
         raise errors.PermissionDenied("you do not have permission for this action")

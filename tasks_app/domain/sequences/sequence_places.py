@@ -97,14 +97,14 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
     """Whether accepting the submission could put it before a refused one that its sender will repeat."""
     group = _ordered_group(submission)
-    # A submission with an earlier refusal will be refused too, unless it is a duplicate, so it cannot pass anything.
+    # With `earlier_refusal` (see `remaining_items`), it is refused or is a duplicate, so it cannot pass anything.
     if group is None or submission.earlier_refusal is not None:
         return False
     return any(_ordered_group(earlier) == group for earlier in refused)
 
 
 def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
-    """Returns the items of a batch that have no result yet.
+    """Returns the items of a batch that have no result yet. `errors` covers those before them.
 
     If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence or
     debounce group must not pass it, so they get the same kind of error in `earlier_refusal`.
@@ -163,7 +163,7 @@ class SequenceRoom:
 
 
 def _sequences_of(parent_id: str) -> set[str]:
-    """Stops at the first ancestor that has ended for good, because that one no longer waits for its descendants."""
+    """Returns the ancestors' sequences, up to one that has ended for good and so no longer waits for descendants."""
     sequence_ids = set()
     ancestors = Task.objects.only("state", "namespace_id", "sequence_key", "parent_task_id")
     ancestor = ancestors.filter(pk=parent_id).first()

@@ -8,7 +8,8 @@ Each row has a `kind`, and these members:
     SIGNAL    task_id, name, payload
     SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
 
-`task_id` can be a reference. A call with `cancel` is a tombstone.
+`task_id` can be a reference. A call with `cancel` is a tombstone. With `from_acceptance`, its delay and deadline count
+from Orbit's acceptance. `own_options` are those that do not follow the task's code.
 """
 
 import json

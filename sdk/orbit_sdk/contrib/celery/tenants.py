@@ -51,7 +51,7 @@ def visible(deliveries: QuerySet[Delivery]) -> QuerySet[Delivery]:
 
 
 def owned_by(tenant: str) -> Q:
-    """A database's collation may ignore case, and a regex does not."""
+    """Match a tenant's rows. A database's collation may ignore case, and a regex does not."""
     return Q(tenant=tenant, tenant__regex=re.escape(tenant))
 
 
@@ -61,7 +61,7 @@ def activated(request: Request, attempt: object = None) -> AbstractContextManage
 
 @contextmanager
 def activated_if_possible(request: Request) -> Iterator[None]:
-    """Storing a conclusion must work even if the project has deleted the tenant."""
+    """Like `activated`, but only log a failure. An outcome must be stored even if its tenant was deleted."""
     with ExitStack() as stack:
         try:
             stack.enter_context(activated(request))

@@ -161,7 +161,7 @@ class ChildKeys:
         self._numbers: Counter[str | None] = Counter()  # by scope
         self._equal_children: Counter[tuple[str | None, str]] = Counter()  # by scope and digest
         self._taken_by_branches: set[str] = set()  # numbered keys that `repeat_numbered` has used
-        self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}
+        self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}  # `_read_numbered`, by scope
         self._lock = threading.Lock()
         self._matching = threading.Lock()  # It is held during requests, so an event loop must not take it.
 
@@ -178,6 +178,7 @@ class ChildKeys:
         return self._handler not in (None, _current_place())
 
     def of_caller(self, given: str) -> str:
+        """Prefix a key that the caller has chosen."""
         return f"{self._prefix}={given}"
 
     def next_numbered(self, scope: str | None) -> str:
@@ -199,7 +200,10 @@ class ChildKeys:
     def repeat_numbered(
         self, scope: str | None, key: str, child: SubmitTask, find: Find, submit: Callable[[str], Accepted]
     ) -> Accepted | None:
-        """Before 2.0.0, branches numbered their children too. Resubmit under such a key, if the child has one."""
+        """Resubmit a branch's child under the numbered key that a release before 2.0.0 gave it.
+
+        Return None if it has none, or if `key`, its current one, already has a task.
+        """
         with self._matching:
             if scope not in self._earlier:
                 self._earlier[scope] = self._read_numbered(scope, find)

@@ -153,7 +153,7 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether a queue may have a ready task. Limits are ignored, because the claim must run to give that reason."""
+    """Whether a queue may have a ready task. Limits are ignored, because only a claim reports that one applies."""
     # Bookmarks answer without passing the index's dead rows.
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:

@@ -111,7 +111,7 @@ class Synchronizer:
         is_behind = has_more_checks or bool(self._batches) or ending_count == ENDINGS_MAX
         # New tasks wait in the outbox behind a mass cancel. This job slows down, so that the relay finishes sooner.
         must_slow_down = bool(self._batches) and revocations.is_relay_behind()
-        # A canceled task counts in its queue's length until its ending has been read. So the slow work of a batch waits
+        # A canceled task counts in its Celery queue's length until its ending is read. So a batch's slow work waits
         # until no endings are left.
         if ending_count < ENDINGS_MAX:
             self._settle_batch()
@@ -269,7 +269,7 @@ def _schedule_checks(taken_until: float, locked: list[Delivery]) -> list[Deliver
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """A sensitive message needs more checks, to delete it once Orbit has erased the payload."""
+    """Whether it needs no more checks. A sensitive message does, to delete it once Orbit has erased the payload."""
     return canceled.state == DeliveryState.REVOKED and SECRECY not in (canceled.message or "")
 
 

@@ -1,5 +1,8 @@
 """The base classes of Orbit's model admins. Their pages are read-only and never count the rows of a large table.
 
+A form's hidden field `seen` is the target's state when the form was opened. If that changes, the form is *stale*, and
+appears again with the operator's edits. Its field `shown` identifies those, with digests of the initial values.
+
 An action that creates an object has a `CreateForm`, and its target is None.
 """
 
@@ -127,11 +130,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         change_list = super().get_changelist_instance(request)
         for row in change_list.result_list:
-            row.list_query = request.GET.urlencode()
+            row.list_query = request.GET.urlencode()  # lets `row_button` lead back to this filtered list
         return change_list
 
     def _drop_blank_filters(self, request: HttpRequest) -> None:
-        """Without JavaScript, the filter form also sends its empty fields."""
+        """Drops the empty fields that the filter form sends without JavaScript."""
         names = {getattr(spec, "parameter_name", None) for spec in self.list_filter}
         # A `(field, filter class)` entry has a parameter such as `queue__queue_id__exact`.
         relations = tuple(f"{spec[0]}__" for spec in self.list_filter if isinstance(spec, tuple))
@@ -359,7 +362,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         context = {
             "target": target,
             "object": target,
-            "fits": action.applies_to(target),
+            "fits": action.applies_to(target),  # whether the page shows the form
             "back": _keeping_list(request, self.address("change", target.pk)),
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),

@@ -180,6 +180,7 @@ def _queue_ids(request: HttpRequest) -> list[str]:
 
 
 def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
+    """Tells the list that every match is in the part of `index` that `scope` selects."""
     mark_indexed(request)
     scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
     return scope
@@ -342,6 +343,8 @@ class TagFilter(NameFilter):
 
 
 class TaggedTasks:
+    """Implements `paging.Candidates` for a tag."""
+
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
         # A search adds the tasks here that it has found in another way, which need not have the tag.
@@ -391,6 +394,7 @@ def _filtered_states(request: HttpRequest) -> set[TaskState]:
 
 
 def _comparisons(key_range: Q) -> list[Query]:
+    """Translates the time filters' ID bounds into SQL."""
     operators = {"pk__gte": ">=", "pk__lt": "<"}
     bounds = [child for child in key_range.children if isinstance(child, tuple) and child[0] in operators]
     return [(f"g.task_id {operators[lookup]} %s", [value]) for lookup, value in bounds]

@@ -27,8 +27,8 @@ class KeyChange:
     may_be_empty: bool = False  # a group may have lost its last task
     slots: int = 0  # the change in its slots
     slots_written: int = 0  # the part of `slots` that has been written to the task rows already
-    claimed: int = 0
-    starts: int = 0
+    claimed: int = 0  # tasks claimed, whether or not they were started
+    starts: int = 0  # attempts started, which spend its budget
     has_new_settings: bool = False
 
     @property
@@ -44,7 +44,7 @@ class KeyChange:
 class QueueChanges:
     keys: defaultdict[str, KeyChange] = field(default_factory=lambda: defaultdict(KeyChange))
     turns: list[ServedKey] = field(default_factory=list)  # the key of each claimed task, in order
-    has_new_tasks: bool = False
+    has_new_tasks: bool = False  # makes the write mark the queue as having fairness keys
 
 
 @dataclass(slots=True)
@@ -57,6 +57,7 @@ class KeyChanges:
 
     @property
     def only_free_slots(self) -> bool:
+        """Whether the transaction only ends attempts, which allows a faster write."""
         has_new_work = any(queue.turns or queue.has_new_tasks for queue in self.queues.values())
         changes = (change for queue in self.queues.values() for change in queue.keys.values())
         return not has_new_work and all(change.only_frees_slots for change in changes)

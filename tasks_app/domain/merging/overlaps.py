@@ -1,6 +1,6 @@
 """Handles the cases in which two unfinished tasks have the same unique key.
 
-A borrower is one of these:
+The loan lets claims keep the two from running at once (`earlier_runs.py`). A borrower is one of these:
 
 - An older task that was UNKNOWN or stopping when a call took its key.
 - The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
@@ -31,7 +31,7 @@ RECHECK_US: Final = US_PER_SECOND // 2
 
 
 class KeyUsers(NamedTuple):
-    """These tasks may have ended."""
+    """The tasks that a key's row and its loan name. Either may have ended."""
 
     key_id: str
     newest_id: str | None
@@ -51,7 +51,8 @@ def users_of_keys(task_ids: Collection[str]) -> dict[str, KeyUsers]:
 def try_to_borrow(tx: Tx, seen: KeyUsers, task_id: str) -> None:
     """Lends the key to a locked task, unless another transaction has locked the key or changed its loan.
 
-    Keys precede tasks in the lock order, so this does not wait for the key.
+    `seen` is what the caller read without a lock. Keys precede tasks in the lock order, so this does not wait for the
+    key.
     """
     if seen.newest_id is None:  # Retention has deleted the row, and only a row can be locked.
         tx.execute(*tx.dialect.insert_ignore(insert_statement("orbit_unique_key", ["key_id"], [[seen.key_id]])))
@@ -112,4 +113,5 @@ def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:
 
 
 def next_check_at(now_us: int, deadline_at: int | None) -> int:
+    """Returns a postponed task's next `available_at`, which must always be before its deadline."""
     return now_us + RECHECK_US if deadline_at is None else min(now_us + RECHECK_US, deadline_at - 1)

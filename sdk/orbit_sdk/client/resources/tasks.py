@@ -193,6 +193,7 @@ class TaskMethods(BlockingBase):
             raise InvalidRequest("states", "must not be empty")
         if not all_tasks and not without_none(filters):
             raise InvalidRequest("all_tasks", "must be True if no filter is given")
+        # `children` covers existing descendants. `tree` also covers their replays, and children submitted later.
         tree = children is not False if tree is None else tree
         options = {"all": all_tasks, "children": children, "tree": tree, "reason": reason, "dry_run": dry_run}
         return self._drive(cancel_all_pages(filters | options))

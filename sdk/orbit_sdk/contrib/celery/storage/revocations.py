@@ -43,7 +43,7 @@ RELAY_SECONDS = 60.0  # how long the synchronizer leaves a batch of unsent tasks
 
 
 def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
-    """Running tasks get `signal`, or finish if it is 0."""
+    """Revoke these IDs. Running tasks get `signal`, or finish if it is 0."""
     alias = entries.database()
     # Concurrent revokes lock their rows in the same order, that of the digests, so that they cannot deadlock.
     ordered = sorted(set(celery_ids), key=reference_of)
@@ -77,6 +77,7 @@ def _record(digests: Collection[str], signal: int) -> None:
     """Insert or renew a `Revocation` for each ID's or stamp's digest. A `signal` of 0 keeps a recent signal."""
     now, features = time.time(), connections[entries.database()].features
     tenant = tenants.current_scope().tenant
+    # A tenant's row gets its own key, and keeps the digest as its `subject`.
     subjects: dict[str, str | None] = dict.fromkeys(digests)
     if tenant is not None:
         subjects = {reference_of(kombu_json.dumps(["tenant", tenant, digest])): digest for digest in digests}
@@ -111,7 +112,7 @@ def _mark_if_pending(app: Celery, celery_id: str) -> None:
 
 
 def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[str]:
-    """With a `signal`, also revoke the stamps' running tasks, and return their IDs."""
+    """Record the stamps as revoked. With a `signal`, also revoke their running tasks, and return their IDs."""
     alias, digests = entries.database(), _digests_of(stamps)
     with read_committed():
         entries.begin_writing(alias)
@@ -136,7 +137,7 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 
 
 def purge(queue: str) -> int:
-    # Workers take them in this order.
+    # Purge the tasks in the order in which workers take them.
     waiting = tenants.visible(deliveries.waiting()).filter(queue=queue).order_by("starts_at")
     due_by = math.inf
     # With a broker, a running worker fetches the tasks with an ETA early, so a purge does not reach them. To match

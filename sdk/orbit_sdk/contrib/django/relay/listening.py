@@ -227,6 +227,7 @@ class Pacer:
         writer's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
 
         `may_have_more` means that more rows may be due already. The pause then lasts at most BATCHING_SECONDS.
+        `was_single` means that the round saw only one entry. The next wake-up then skips the wait for a batch.
         """
         was_found_by_poll = self._was_idle and not self._was_woken
         self._has_unannounced_work |= was_found_by_poll
@@ -256,4 +257,5 @@ class Pacer:
         return min(self._interval, SHARED_POLL_SECONDS) if polls_for_standbys else self._interval
 
     def _left_of(self, seconds: float) -> float:
+        """Return what remains of a pause, counted from the round's start."""
         return max(0.0, self._began_at + min(seconds, self._interval) - time.monotonic())

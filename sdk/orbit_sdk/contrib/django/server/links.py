@@ -85,7 +85,6 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
 
 
 def _project_origin() -> str:
-    # A trusted origin that is not an allowed host is the last resort, because it may be a separate front end's.
     if settings.DEBUG:  # The settings may name the hosts of production.
         return _RUNSERVER_ORIGIN
     origins = [
@@ -97,6 +96,7 @@ def _project_origin() -> str:
     for origin in public:
         if validate_host(hosts[origin], settings.ALLOWED_HOSTS):
             return origin
+    # A trusted origin that is not an allowed host is the last resort, because it may be a separate front end's.
     return public[0] if public else ""
 
 
@@ -130,7 +130,7 @@ def has_project_login() -> bool:
 
 
 def mounted_path(alias: str | None) -> str | None:
-    """An `alias` of None means the main backend."""
+    """Return the path of the backend's admin site. An `alias` of None means the main backend."""
     if not has_project_login():
         return None
     for mount in mounts():

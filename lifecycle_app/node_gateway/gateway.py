@@ -49,8 +49,9 @@ _NOT_READING = CloseReason.TIMEOUT, "the storage node is not reading its message
 
 
 class NodeGateway:
-    """A connection is *identified* once its storage node has authenticated. `order` allows connections once the
-    startup's recovery was tried, and commands once it has succeeded.
+    """Admits connections, and sends commands to the *identified* ones, whose storage node has authenticated.
+
+    `order` allows connections once the startup's recovery was tried, and commands once it has succeeded.
     """
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
@@ -402,7 +403,7 @@ class NodeConnection:
             self._close_event = Closed(reason, detail)
         await self._transport.close(reason, detail)
         if self._inbox.empty():
-            self._inbox.put_nowait(None)
+            self._inbox.put_nowait(None)  # wakes `run`
 
     async def _flush(self) -> None:
         async with self._sending:

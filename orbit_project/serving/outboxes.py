@@ -150,7 +150,8 @@ class _ThisServer(Orbit):
         return answers
 
     def _is_outage(self, attempts: int) -> bool:
-        return False  # Back off, because no other relay can succeed while this server's database fails.
+        """Return False, so that an unanswered row is delayed. No relay can succeed while Orbit's database fails."""
+        return False
 
     def has_ended(self, task_id: str) -> bool:
         # A missing task may have been lost in a restore, and `orbit_recover` then needs its entry.
@@ -232,8 +233,8 @@ class WakeUp(threading.Event):
 def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> str | None:
     """Return the ID of the task that has `key`, if it is the same call as `request`.
 
-    The key must be in use, so that submitting a form only compares it. A deploy can change a task's options, so a
-    difference in those is ignored.
+    Each form is submitted under `key`, which must already be in use, or this would create a task. A deploy can change
+    a task's options, so a difference in those is ignored.
     """
     for form in equivalent_forms(request) or [request]:
         try:

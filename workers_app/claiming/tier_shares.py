@@ -36,7 +36,7 @@ class Allocation:
         credits = ChainMap(self._changed, self._credits)
         picked: list[Candidate] = []
         for priority, tier in groupby(sorted(candidates), key=lambda candidate: -candidate.tier):
-            # The urgent tiers come first, so until then `picked` has only urgent tasks.
+            # The urgent tiers come first, so `picked` has only urgent tasks while `urgent_limit` applies.
             tier_limit = min(limit, urgent_limit) if priority > 0 else limit
             remaining = tier_limit - len(picked)
             if remaining <= 0:

@@ -229,7 +229,7 @@ def _load_handler(module: str, name: str, version: str) -> Callable[[Context, An
 
 
 def default_name(function: Callable[..., Any]) -> str:
-    """For a script, the file name replaces `__main__`."""
+    """Return the function's dotted path. For a script, the file name replaces `__main__`."""
     module = function.__module__
     if module in ("__main__", "__mp_main__"):  # The second is its name in a child process.
         main = sys.modules[module]

@@ -44,10 +44,9 @@ def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
         return iter(CronSim(fields, moment))
     except CronSimError:
         minute, hour, day, month, weekday = fields.split()
-        # Cron matches either the day or the weekday, so only a weekday can make up for the error.
+        # cronsim before 2.8 refuses a day that the month lacks, even if a weekday is given, which alone can match.
         if weekday.startswith("*"):
             raise
-        # cronsim before 2.8 refuses a day that the month lacks, although the weekday alone is enough for a match.
         CronSim(f"{minute} {hour} {day} * *", moment)  # raises if the day itself is invalid
         return iter(CronSim(f"{minute} {hour} * {month} {weekday}", moment))
 

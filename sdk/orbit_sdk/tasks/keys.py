@@ -31,7 +31,7 @@ TagSources = tuple[str | TagFunction, ...]
 
 
 class KeyedCall(NamedTuple):
-    """`ignored` is the option `ignore_in_keys`."""
+    """A call's arguments, to which key functions are applied. `ignored` is the option `ignore_in_keys`."""
 
     parameters: Parameters
     args: Sequence[object]
@@ -39,7 +39,6 @@ class KeyedCall(NamedTuple):
     ignored: Collection[str]
 
     def digest(self) -> str:
-        """Return the key of `unique=True`."""
         return key_of_arguments(self.parameters, self.args, self.kwargs, self.ignored)
 
     def key(self, option: str | Callable[..., str] | None, name: str, check: Check = checked_name) -> str | None:
@@ -98,7 +97,7 @@ def key_of_arguments(
     defaults = parameters.defaults_for(json_args)
     with_default = json_by_name.keys() & defaults.keys()
     left_out = {name for name in with_default if _is_default(original_by_name[name], defaults[name])}
-    # An ignored argument counts if a decorator may have shifted it, because it could then belong to another parameter.
+    # An ignored positional argument stays in if a decorator may have moved it: it could belong to another parameter.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in json_by_name.items() if name not in left_out})
 

@@ -1,6 +1,6 @@
 """Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
 
-A long poll runs its view several times, so `baseline` carries over the revision that the first run compared with.
+A long poll runs its view several times, so `baseline` keeps the revision that the task must exceed between runs.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Follows a ledger's tasks on behalf of their fairness keys, and chooses the cheapest way to write the keys."""
+"""Notes in `KeyChanges` how a ledger's tasks affect their fairness keys, and writes the keys in the cheapest way."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -90,6 +90,7 @@ def _write_ended_attempts(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]
 
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
+    """A *plain* key has no row of settings in `orbit_fairness_key`."""
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (

@@ -32,9 +32,9 @@ PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resum
 
 @dataclass
 class Report:
-    kept: Counter[Fate] = field(default_factory=Counter)
-    scheduled: Counter[Fate] = field(default_factory=Counter)
-    lost: Counter[Fate] = field(default_factory=Counter)
+    kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
+    scheduled: Counter[Fate] = field(default_factory=Counter)  # runs due in the lost period
+    lost: Counter[Fate] = field(default_factory=Counter)  # tasks that only an outbox has
     failures: list[str] = field(default_factory=list)
     bulk_operations: int = 0  # those that were running in the backup, which the recovery stops
     continues: int | None = None  # the time of the finished recovery to which this run only adds outbox entries
@@ -45,8 +45,8 @@ def recover(
 ) -> Report:
     """Starts a recovery, continues an interrupted one, or adds outbox entries to the one that has just finished.
 
-    `stopped_at` ends the lost period earlier than the start of the recovery. `again` starts a new recovery even if no
-    new restore is evident.
+    `lost` are the entries of which Orbit has no record. `stopped_at` ends the lost period before the start of the
+    recovery. `again` starts a new recovery even if no new restore is evident.
     """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
     if identity.recovering_since is not None:

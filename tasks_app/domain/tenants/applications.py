@@ -54,6 +54,7 @@ class NamespaceSettings:
 
 
 def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
+    """Returns the ID, and whether the application was created."""
     require_name("application", name)
     existing = Application.objects.select_for_update().filter(name=name).first()
     if existing is not None:

@@ -49,7 +49,7 @@ class ParentWaker:
         self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
         self._is_listening = False
         self._next_check_at = 0.0
-        self._after = ""
+        self._after = ""  # the child ID where the sweep continues
 
     def step(self) -> None:
         if not self._is_listening:
@@ -131,7 +131,7 @@ class Unfinished(NamedTuple):
 
 
 def child_counts(principal: Principal, task_id: str) -> dict[str, int]:
-    reads.get(principal, task_id)
+    reads.get(principal, task_id)  # checks access
     with reading() as tx:
         return count_children(tx.rows, task_id)
 

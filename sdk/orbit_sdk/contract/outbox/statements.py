@@ -22,7 +22,7 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
     """Apply the changes to the entries that meet the condition `guard`.
 
     Locked entries are skipped and then updated one by one. Waiting for one while holding others could deadlock with a
-    transaction that cancels several tasks.
+    transaction that cancels several tasks. An entry that has left its state fails `guard`, so later passes skip it.
     """
     if not changes:
         return
@@ -93,9 +93,10 @@ def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
 
 
 def _update_without_message(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
-    """Update the sent entries whose message is already empty, and return how many.
+    """Take a shortcut on MariaDB and MySQL if all entries become SENT. Return how many were updated.
 
-    This spares MariaDB the temporary table on disk that it needs for a join that sets a TEXT column.
+    MariaDB needs a temporary table on disk for a join that sets a TEXT column. So this leaves out `error_message`, and
+    updates only the entries in which it is already empty.
     """
     all_are_sent = all(change.get("state") == "SENT" for change in changes.values())
     if database.vendor != "mysql" or len(changes) <= 1 or not all_are_sent:

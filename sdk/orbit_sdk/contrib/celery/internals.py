@@ -1,6 +1,7 @@
 """Everything that relies on names or behavior that Celery, kombu and billiard do not document.
 
 An upgrade of those libraries can remove a private name, so the tables at the top are checked at startup.
+`require` refuses to start if a name is missing, and `expect` only warns.
 """
 
 import os
@@ -74,13 +75,12 @@ def check_project() -> None:
 
 
 def check_worker() -> None:
-    """Raises ConfigError if an essential name is missing."""
     require(_WORKER_NAMES)
     expect([_WORKER_CLASS])
 
 
 def library_problems() -> list[str]:
-    """Also check Celery's version, which pip enforces only if the SDK is installed with its extra."""
+    """List missing names and an unsupported Celery version, which pip prevents only with the SDK's extra."""
     problems = problems_in([*_project_names(), *_WORKER_NAMES, _WORKER_CLASS])
     if not (5, 3, 6) <= celery.VERSION[:3] < (6,):
         problems.append(f"celery {celery.__version__} is outside the supported range, >=5.3.6,<6")
@@ -88,9 +88,8 @@ def library_problems() -> list[str]:
 
 
 def _project_names() -> Iterator[Names]:
-    """An existing app is used, because creating one has side effects."""
     yield from _OTHER_NAMES
-    if apps := all_apps():
+    if apps := all_apps():  # Creating an app to check would have side effects.
         yield Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])
 
 
@@ -158,7 +157,7 @@ def replace_default_control(path: str) -> None:
 
 
 def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
-    """Unlike the app's other classes, `app.Worker` has no setting. If `path_for` returns None, it is Celery's own."""
+    """Let `path_for` name the class `app.Worker`, which has no setting. None selects Celery's own."""
 
     def worker_class(app: Celery) -> Any:
         return app.subclass_with_self(path_for(app) or "celery.apps.worker:Worker")
@@ -223,7 +222,7 @@ def _django_fixups(app: Celery) -> list[Any]:
 
 
 def surround_ticks(scheduler: Any, around: Around) -> None:
-    """Celery sends no signal before a tick."""
+    """Pass each tick of Celery beat through `around`, because no signal precedes one."""
     tick = scheduler.tick
     scheduler.tick = lambda *args, **kwargs: around(partial(tick, *args, **kwargs))
 
@@ -408,7 +407,7 @@ def _wrap_celery() -> None:
 
 @contextmanager
 def replaced(owner: object, **attributes: object) -> Iterator[None]:
-    """No other thread may be using `owner`."""
+    """Set the attributes for the block. No other thread may be using `owner`."""
     own = vars(owner)
     previous = {name: own[name] for name in attributes if name in own}
     own.update(attributes)

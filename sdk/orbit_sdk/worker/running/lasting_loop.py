@@ -70,7 +70,7 @@ class _LastingLoop:
         self._runs: set[_Run] = set()
         self._owners: dict[asyncio.Task[Any] | None, _Run] = {}
         self._needs_watching = threading.Event()
-        self._blocked_seconds = 0.0
+        self._blocked_seconds = 0.0  # how long the current probe has been unanswered
 
     def _after_fork(self) -> None:
         self._inherited += [self._loop, self._owners]  # Finalizing them would run the parent's cleanup code.

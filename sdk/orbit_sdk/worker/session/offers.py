@@ -29,7 +29,7 @@ REFILL_SECONDS_MAX = 0.2  # The estimate is capped, so that a slow database does
 REVIEW_SECONDS = 0.02
 SUSPENSION_SECONDS = 1.0  # The reserve stays empty this long after the offer of a limited task.
 TASKS_PER_SLOT_MAX = 6
-_AVERAGED_REFILLS = 16
+_AVERAGED_REFILLS = 16  # the span of the moving average
 _GROWTH_MIN = 1.25
 
 
@@ -103,7 +103,7 @@ class Offers:
         """Whether the server made this offer without knowing of a hold that may apply to it."""
         if not self._holding:
             return False
-        # Once a `finish` is acknowledged, the server applies the hold.
+        # Once a `finish` is acknowledged, its attempt leaves the slots, and the server applies the hold.
         self._holding = [attempt for attempt in self._holding if attempt.attempt_id in self._slots]
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 

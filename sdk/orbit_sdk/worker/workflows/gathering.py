@@ -1,7 +1,7 @@
 """Names a `ctx.gather`, submits its children, and collects their outcomes in a later attempt.
 
 A replay inherits its original's records, so parts keep it from running the first children again. A part lists children
-by position, so it has a digest of the whole list, its `order`. That is empty if the server wrote the part for a replay.
+by position, so its `order` is a digest of the whole list. A part that the server wrote for a replay has no `order`.
 """
 
 import threading
@@ -56,6 +56,7 @@ class Gathers:
         self._numbers = numbers
 
     def run(self, gather: Gather, admit: Admit) -> Work:
+        """Return the outcomes, or suspend the task. `admit` raises Cancelled after a cancel."""
         if gather.name not in self._journal.done:
             admit()
             yield from self._submit_children(gather)
@@ -224,8 +225,8 @@ class GatherNames:
         if not children:
             return step_codec.gather_name(own_number, scope)
         begun = self._begun(scope)
-        # Named gathers use up numbers too, so a deploy can shift them. Equal children therefore count before the
-        # number.
+        # Named gathers use up numbers too, so a deploy can shift them. So first try the earliest unreached
+        # gather, whatever its number.
         if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
             return begun[min(begun)]
         # In the records of releases before 2.0.0, the calls in branches have used up numbers as well.

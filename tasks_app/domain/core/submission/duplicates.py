@@ -85,7 +85,7 @@ def _has_policy_changed(principal: Principal, since: Record) -> bool:
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Only a key that the caller chose needs a call digest."""
+    """Returns None unless the caller chose the key."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_generated_key(submission.key):
@@ -108,7 +108,7 @@ def conflict_details(principal: Principal, record: Record, submission: Submissio
 def find_receipt(
     principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
 ) -> Receipt | None:
-    """A repeated replay needs this, because the original from which it builds a submission may have been pruned."""
+    """Finds a receipt without a submission, which a repeated replay cannot build if its original was pruned."""
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)
@@ -120,7 +120,7 @@ def find_receipt(
 
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """Send `lock_queries` first."""
+    """Returns the locking read of the keys' records. Send `lock_queries` first."""
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (
@@ -133,7 +133,7 @@ def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequenc
 
 
 def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) -> bool:
-    """Reads the keys again, because `records_query` locks no absent key."""
+    """Whether any of the keys has gained a record since `records_query`, which locks no absent key."""
     if not submissions or tx.dialect.has_single_writer:
         return False
     records = IdempotencyRecord.objects.filter(namespace_id=namespace_id, operation=submissions[0].operation)

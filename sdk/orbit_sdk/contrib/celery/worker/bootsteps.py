@@ -51,7 +51,7 @@ class Bootsteps:
         self._kinds = in_order(steps)
         # This keeps every step alive, because signals hold only weak references to a step's receivers.
         self.steps: dict[str, Step] = {}
-        self._visited: list[Step] = []
+        self._visited: list[Step] = []  # includes the steps that failed to start
         self._started: list[Step] = []
 
     def apply(self, parent: Any, **options: object) -> None:
@@ -117,7 +117,7 @@ def _refusing_on_error(kind: type[Step]) -> Iterator[None]:
 
 
 def run_timer(timer: Timer, stopping: threading.Event) -> None:
-    """The timer has no thread of its own, so steps can use it before the template process is forked."""
+    """Make the timer's due calls. It has no thread of its own, so steps can use it before the template is forked."""
     for delay, entry in timer:
         if entry is not None:
             timer.apply_entry(entry)

@@ -55,6 +55,8 @@ class _Phase(enum.Enum):
 
 
 class Trace(abc.ABC):
+    """One run of the tracer. Its subclass `Run` calls the function, and `_KnownSuccess` supplies a stored result."""
+
     def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
         self._delivery = delivery
@@ -69,7 +71,7 @@ class Trace(abc.ABC):
         self._hook_watch = ExitStack()
 
     def run(self, *, is_start: bool = True) -> Conclusion:
-        """Return the conclusion. `is_committed` then says whether that was stored."""
+        """Return the conclusion. `is_committed` then says whether it was stored. `run_tracer` explains `is_start`."""
         methods = {name: partial(self._intercept_conclusion, state) for name, state in _BACKEND_METHODS.items()}
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
@@ -123,6 +125,7 @@ class Trace(abc.ABC):
         return value
 
     def _watch_hooks(self) -> None:
+        """Time the hooks from now until `run` returns, so that slow ones are reported."""
         self._hook_watch.close()
         self._hook_watch.enter_context(
             presence.watching_hooks(self._request, self._delivery.reference, self._started_at)
@@ -160,6 +163,7 @@ class Trace(abc.ABC):
     def _intercept_store(
         self, method: Callable[..., object], task_id: str, result: object, state: str, *args: Any, **kwargs: Any
     ) -> object:
+        """Intercept `store_result`, and pass the tracer's STARTED and RETRY to `_store_progress`."""
         store = partial(method, task_id, result, state, *args, **kwargs)
         if state not in (states.STARTED, states.RETRY) or self._phase is _Phase.FUNCTION:
             return store()
@@ -189,6 +193,7 @@ class Trace(abc.ABC):
         return None
 
     def _end_without_backend(self, state: str | None, error: Exception) -> None:
+        """Commit a run for which the tracer has called no `mark_as_…` method."""
         if state == states.RETRY:  # The task ignores its result.
             self._end_with_retry(error, _store_nothing)
         elif state in (states.IGNORED, None):

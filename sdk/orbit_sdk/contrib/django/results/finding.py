@@ -180,7 +180,8 @@ def call_key(entry: OutboxEntry | None) -> CallKey | None:
         return None
     # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
     due_at = min(entry.next_attempt_at, entry.created_at)
-    # `enqueue_many()` may reorder the inserts of entries whose keys the project chose, so their IDs say nothing.
+    # `enqueue_many()` may reorder the inserts of entries whose keys the project chose. It then backdates their due
+    # times to keep the call order, and their IDs say nothing.
     is_inserted_in_call_order = entry.key.startswith(GENERATED_KEY_PREFIX)
     entry_id = entry.pk if is_inserted_in_call_order else 0
     return CallKey(entry.created_at, due_at, entry_id)

@@ -43,7 +43,10 @@ _log = logging.getLogger("orbit_sdk.settled")
 
 
 class FollowUps:
-    """`names_with(option)` is called repeatedly, because the worker may import more tasks."""
+    """Watches for tasks that have failed or were settled.
+
+    `names_with(option)` names the tasks that have the option. It is called repeatedly, as the worker may import more.
+    """
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class FollowUps:
                 return
         # A process's *abilities* are the tasks that it can follow up. Only processes with the same abilities share a
         # lease, or during a deploy old code could keep the job from new code.
-        kind = f"on_settled:{destination_of(self._alias)}"
+        kind = f"on_settled:{destination_of(self._alias)}"  # covers `on_failure` too
         with closing(SharedJobLease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
             poll(
                 stopping,
@@ -80,14 +83,14 @@ class FollowUps:
 
     def _abilities(self) -> list[str]:
         names = [f"{option}:{name}" for option in OPTIONS for name in self._names_with(option)]
-        with_versions = [key for app in self._apps for key in app.tasks]
+        with_versions = [key for app in self._apps for key in app.tasks]  # "name@version"
         return names + with_versions if names else []
 
     def _check(self) -> float:
         return 0.0 if self.run_once(is_routine=True) >= ENDINGS_MAX else CHECK_SECONDS
 
     def run_once(self, *, is_routine: bool = False) -> int:
-        """Handle one page of each kind, and return how many endings there were."""
+        """Handle one page of each kind, and count the endings. A routine check may skip a slow search of the outbox."""
         return self._settlements.run_once() + self.failures.run_once(is_routine=is_routine)
 
     def catch_up(self) -> None:
@@ -96,7 +99,10 @@ class FollowUps:
 
 
 class FollowUpEnqueuer:
-    """Without `has_relay`, an entry might never be sent, so only an App with `outbox=True` uses the outbox."""
+    """Enqueues follow-up tasks. The exceptions in `may_pass` are temporary, so they are raised for a retry.
+
+    Without `has_relay`, an entry might never be sent, so an App uses the outbox only if it has `outbox=True`.
+    """
 
     def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:
         self._client = client

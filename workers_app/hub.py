@@ -160,7 +160,7 @@ class WorkersHub:
             return True
         counts = Counter(connection.principal.application_id for connection in connections)
         largest = max(counts, key=counts.__getitem__)
-        if counts[application_id] + 1 >= counts[largest]:
+        if counts[application_id] + 1 >= counts[largest]:  # Taking a connection would not even out the counts.
             return False
         of_largest = [connection for connection in connections if connection.principal.application_id == largest]
         least_busy = min(reversed(of_largest), key=_attempt_count)
@@ -357,7 +357,7 @@ class WorkersHub:
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
-        # A check runs once a second.
+        # `mark_seen` writes the sessions' heartbeats. A check runs once a second.
         mark_seen = self._watch_count % SEEN_EVERY_SECONDS == 0
         # Due inquiries are read on every check if a worker can answer them. Otherwise they can only be closed, which is
         # not urgent.

@@ -31,7 +31,7 @@ from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Peers, Races, S
 from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.event_tail import Interest
 
-# The throttle, which calls the function once the application may claim again.
+# The throttle. It calls the function once the application may claim again.
 Admit = Callable[[str, Callable[[], None]], object]
 # The future's result is None if the claim failed or did not run.
 LentClaim = tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]]
@@ -63,7 +63,7 @@ class Dispatcher:
         self._peers = Peers()
         self.races = Races()
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
-        self._credits: Credits = {}
+        self._credits: Credits = {}  # the queues' positions in their weighted round robin
         self._running_claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_dispatch_scheduled = False
@@ -87,6 +87,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
+        """Requests up to `capacity` tasks for a connection."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return
@@ -196,8 +197,8 @@ class Dispatcher:
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
         """Lends the next claim, if it is for a connection whose attempts are about to end.
 
-        `ended` counts those by connection. The caller answers the workers before it sets the outcome. Its transaction
-        may make the next task of a sequence ready in one of `successor_queues`.
+        `ended` counts those by connection. The caller runs the request in its transaction, answers the workers, and
+        then sets the future. That transaction may make a sequence's next task ready in one of `successor_queues`.
         """
         for queue_id in successor_queues:
             self._scheduler.announce_work(queue_id=queue_id)
@@ -260,7 +261,7 @@ class Dispatcher:
         return in_order
 
     def _throttle(self, application_id: str) -> None:
-        """Gives the application no further turn until the throttle admits it.
+        """Gives the application no further turn until the throttle admits it, which is usually at once.
 
         The claim that has just begun is not delayed, because it counts towards the server's limit of running claims.
         """
@@ -286,8 +287,7 @@ class Dispatcher:
             else:
                 self._claim_committed(turn, connection, outcome, began_ns)
                 if isinstance(allocate, Allocation):
-                    # This stores the queues' positions in their weighted round robin.
-                    allocate.keep()
+                    allocate.keep()  # This updates `_credits`.
             self._dispatch_soon()
 
     def _claim_committed(

@@ -41,7 +41,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 # The pause between polls. The lease by which one instance does the polling must last longer.
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
-# These errors are temporary or affect every ending, so `Postponed` lets them through.
+# These errors are temporary or affect every ending, so `Postponed` raises them.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
 _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
@@ -75,9 +75,9 @@ def _read_endings(answer: Answer) -> list[Ending]:
 
 
 class Watcher:
-    """Enqueues the follow-up tasks that `option` names.
+    """Enqueues the follow-up tasks that `option` names, by calling `follow` for each ending of the `handlers`.
 
-    `follow` returns False to leave an ending to a worker with other code, and raises only if a retry may fix that.
+    `follow` returns False to leave an ending to a worker with other code. It raises only errors that a retry may fix.
     """
 
     def __init__(
@@ -96,8 +96,8 @@ class Watcher:
         self._left: set[Ending] = set()  # endings that stay unconfirmed, for a worker with other code
 
     def run_once(self) -> int:
-        """Return the page's length, or 0 if nothing was new."""
-        self._postponed.retry_due()
+        """Follow up and confirm one page of endings. Return its length, or 0 if none was new."""
+        self._postponed.retry_due()  # After a successful retry, the ending is new again, and is confirmed below.
         page = self._unconfirmed()
         # A full page of skipped endings would hide newer ones.
         while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):
@@ -172,7 +172,7 @@ def _cause_of(option: str, ending: Ending, task: Task) -> Cause:
 def enqueueing(
     cause: Cause, name: str, *, is_sensitive: bool, may_pass: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
-    """Log the errors that no retry can fix, and raise the others. `may_pass` lists further temporary errors."""
+    """Wrap a follow-up task's enqueueing. Log permanent errors, and raise temporary ones, including `may_pass`."""
     with masking([cause.payload, cause.result], when=cause.sensitive or is_sensitive), inheriting(cause.restore_token):
         try:
             yield

@@ -145,6 +145,7 @@ class PlanForm(ScheduleForm, ActionForm):
             check_priority(data.get("priority"), queue.namespace)
 
     def _check_celery_message(self) -> None:
+        """An existing plan may keep its call unchanged."""
         data = self.cleaned_data
         if "payload" not in data or not lacks_celery_message(data.get("handler_version"), data["payload"]):
             return

@@ -1,4 +1,4 @@
-"""The SQL of PostgreSQL, for the places where the engines differ."""
+"""The SQL of PostgreSQL, for the places where the engines differ. `Dialect` documents the members."""
 
 import hashlib
 import struct

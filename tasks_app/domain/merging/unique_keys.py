@@ -50,20 +50,22 @@ class _Task(NamedTuple):
 
 
 class UniqueKeys:
+    """The keys that a transaction has locked. `store` writes `joined`, and the changes of `add`."""
+
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
         """`newest` maps the ID of each key or loan to the task that its row names."""
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
         self._newest = dict(newest)
         self._tasks = dict(tasks)
-        self._taken: set[str] = set()
-        self._lent: set[str] = set()
+        self._taken: set[str] = set()  # the IDs of changed keys
+        self._lent: set[str] = set()  # the IDs of changed loans
 
     @property
     def has_locks(self) -> bool:
         return bool(self._newest)
 
     def receipt_to_join(self, submission: Submission, *, is_canceled: bool) -> Receipt | None:
-        """A call that arrives canceled joins no holder, because its cancel would end the task of other callers."""
+        """Returns the task to join. A call that arrives canceled joins no holder, or it would cancel others' work."""
         # After a restore has erased a task, the outbox resends every call that shared it, each with the task's id as
         # `recovered_id`. The first call creates the task again, and the others join it.
         recovered = self._tasks.get(submission.recovered_id or "")
@@ -89,6 +91,7 @@ class UniqueKeys:
         return replace(task, state=TaskState.SCHEDULED, available_at=available_at)
 
     def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool, may_borrow: bool = False) -> None:
+        """Makes a new task its key's holder or borrower, unless the task ends on arrival."""
         key_id = _key_id(request)
         if key_id is None:
             return
@@ -100,7 +103,7 @@ class UniqueKeys:
             return
         previous = self._tasks.get(self._newest[key_id] or "")
         borrower = self._tasks.get(self._newest.get(loan_id(key_id)) or "")
-        # A key has one loan. A borrower that may still be running keeps it, since `previous` then cannot be running.
+        # A key has one loan and one running task. If that may be the borrower, `previous` does not need the loan.
         if previous is not None and previous.is_interrupted and not (borrower and borrower.may_still_act):
             self._lend(key_id, previous.receipt.task_id)
         self._newest[key_id] = receipt.task_id
@@ -182,7 +185,7 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
 
 
 def new_task_id(submission: Submission, now_us: int) -> str:
-    """A unique task's ID ends with a *suffix*, a short hash of its idempotency key.
+    """Returns a new ID. For a unique task, it ends with a *suffix*, a short hash of the idempotency key.
 
     A recovery from a backup can thus tell which call created the task.
     """

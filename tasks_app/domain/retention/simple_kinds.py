@@ -1,8 +1,8 @@
 """Finds and deletes the rows that expire by their age, or by the end of one task, or by both.
 
-The table in `registry.py` has each kind's rule. A row of `Burst` (a debounce group) or `UniqueKey` names the newest
-task with its key. A *merge* records the calls that share one task. A *span* is the time that one row of throughput
-covers, as (length, beginning).
+The table in `registry.py` has each kind's rule, and `kind.py` defines `find` and `delete`. A row of `Burst` (a debounce
+group) or `UniqueKey` names the newest task with its key. A *merge* records the calls that share one task. A *span* is
+the time that one row of throughput covers, as (length, beginning).
 
 The audit entries of submissions can be deleted before the rest of the audit log, but they lie among entries that stay
 much longer. So a stored position marks how far the log has been searched, and no entry is read twice. An entry whose

@@ -58,7 +58,7 @@ class Pruner:
         table, moment = self._table, self._table.moment(before)
         is_old = "destination = %s AND next_attempt_at < %s"
         table.execute(f"DELETE FROM {COMMAND_TABLE} WHERE state = 'REFUSED' AND {is_old}", table.destination, moment)
-        # Superseded entries have the lowest hash, which keeps them together in this index.
+        # Superseded entries have the lowest `fairness_hash`, which keeps them together in this index.
         superseded = f"state = 'REFUSED' AND fairness_hash = {BEFORE_ALL_KEYS} AND {is_old} AND updated_at < %s"
         select = f"SELECT id FROM {table.by_index('orbit_outbox_by_key')} WHERE {superseded} LIMIT {limit:d}"
         ids = [entry_id for (entry_id,) in table.execute(select, table.destination, moment, moment)]

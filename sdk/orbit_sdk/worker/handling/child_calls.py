@@ -32,7 +32,7 @@ from orbit_sdk.worker.workflows.work import Call, Work
 class CancellableParent(Parent, Protocol):
     _steps: Steps | None
     _child_keys: ChildKeys
-    _conflicts: list[IdempotencyConflict]  # over keys that the SDK has derived
+    _conflicts: list[IdempotencyConflict]  # over derived keys; if uncaught, they fail the task with STEP_CHANGED
 
     def raise_if_cancelled(self) -> None: ...
 
@@ -44,7 +44,7 @@ def publish_child(
     check: CancelCheck,
     pause: Callable[[float], object],
 ) -> Work:
-    """`pause` sleeps in the caller's thread, or in its event loop."""
+    """Submit one child, under `given_key` or a derived key. `pause` sleeps in the caller's thread or event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
     if given_key is None and keys.is_in_branch():
@@ -67,16 +67,17 @@ class _Publication:
         keys, steps = self.parent._child_keys, self.parent._steps
         key = keys.next_in_branch(scope, self.child)
         yield from self._move_on()
-        if self.parent.attempt > 1:  # An earlier release may have given this child a numbered key.
+        if self.parent.attempt > 1:  # An earlier SDK version may have given this child a numbered key.
             arguments = (scope, key, self.child, self._find, self._send)
             accepted = yield Call(keys.repeat_numbered, arguments, blocks=True)
             if accepted is not None:
                 return accepted
-        # Later attempts skip a finished step, and may not undo, so they would never reach this child.
+        # A child in a step, or one that undoes, is not recorded, because later attempts might never reach it.
         if steps is None or steps.may_be_in_step or self.check.is_undo:
             return (yield from self._submit(key, is_derived=True))
 
         recorded = steps.branch_children
+        # If this child is neither recorded nor in Orbit, it may be a changed form of an unreached one.
         if not recorded.reach(key) and recorded.unreached and not (yield from self._exists(key)):
             advice = "compute values that vary in a step, or pass a key="
             changed = Fail(STEP_CHANGED, f"an earlier attempt published other children in its branches: {advice}")
@@ -121,7 +122,7 @@ class _Publication:
 
 
 def call_publisher[T](parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
-    """If Orbit stays unreachable for an attempt that was asked to stop, raise Cancelled instead of failing it."""
+    """Call `send`. If Orbit stays unreachable and the attempt was asked to stop, raise Cancelled instead."""
     try:
         return send(*args)
     except OrbitError as error:
@@ -140,7 +141,7 @@ def gather_children(
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
-    """The call is numbered at once, because its work may run later in another branch."""
+    """Return the work of `ctx.gather`. The call is numbered now, because the work may run later in another branch."""
     naming = steps.name_gather(name, children, check, strict=strict)
     return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
 

@@ -33,10 +33,11 @@ def in_background(
 ) -> Iterator[None]:
     """Run `jobs` in threads during the block, and restart those that crash.
 
-    If one keeps crashing, hangs or raises JobFailed, `on_failure` is called until the block ends and raises OrbitError.
+    If one keeps crashing, hangs or raises JobFailed, `on_failure` is called repeatedly until the block ends.
+    OrbitError is then raised.
     """
     ended = threading.Event()
-    changed = threading.Event()
+    changed = threading.Event()  # wakes `_watch`
     runners = [_Runner(job, changed.set) for job in jobs]
     for runner in runners:
         runner.start()
@@ -69,7 +70,7 @@ class _WatchedEvent(threading.Event):
         return super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        self.unchecked_seconds = -math.inf
+        self.unchecked_seconds = -math.inf  # Waiting is not hanging.
         try:
             return super().wait(timeout)
         finally:

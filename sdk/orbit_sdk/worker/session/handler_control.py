@@ -47,8 +47,8 @@ class HandlerControl:
     def lose_lease(self, attempt: Attempt) -> None:
         """Give up the attempt, and cancel its handler.
 
-        Renewals may continue as a sign that it still runs. A reconcile function could otherwise find no effect just
-        before the handler completes the work.
+        Renewals of `late.running` attempts continue, to show that they still run. A reconcile function could otherwise
+        find no effect just before the handler completes the work.
         """
         self._slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")

@@ -47,6 +47,7 @@ class Cancellation:
             raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
     def in_event_loop(self) -> AbstractContextManager[object]:
+        """Install `_TaskFactory`, and give it this cancellation during the block."""
         loop = asyncio.get_running_loop()
         factory = loop.get_task_factory()
         if not isinstance(factory, _TaskFactory):

@@ -8,8 +8,8 @@ A *shutdown report* says that a drain has ended an attempt. A statement or reque
 be running elsewhere, so the task stays RUNNING and keeps its keys for one more lease. The report is stored meanwhile
 (`has_stopped`), and applied when that lease expires.
 
-A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here, but an
-attempt's first is stored, so that operators can see what happened.
+A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here. Each
+attempt's first such report is stored for operators.
 """
 
 import json
@@ -68,7 +68,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         digest = item.digest()
         report_key = (item.ref.attempt_id, digest)
         running_row = tasks.running(item.ref)
-        if item.ref.task_id in tasks.busy:
+        if item.ref.task_id in tasks.busy:  # locked by another transaction
             result = tasks.refusal(item.ref)
         elif report_key in committed:
             result = replace(committed[report_key], answer=Answer.ALREADY)

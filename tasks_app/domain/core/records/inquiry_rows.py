@@ -107,7 +107,10 @@ def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
 
 
 def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | None:
-    """Returns the kind of inquiry that must precede an unsuccessful ending, if atomic work may have committed."""
+    """Returns the kind of inquiry that must precede an unsuccessful ending, if atomic work may have committed.
+
+    `is_being_lost` says that this transaction records the running attempt's loss.
+    """
     if _may_have_committed(row, is_being_lost=is_being_lost):
         return InquiryKind.ATOMIC
     # Any other doubt comes from a restore. It does not concern a task with steps, because that is never atomic.
@@ -146,7 +149,7 @@ def is_commit_in_question(row: TaskRow) -> bool:
 
 
 def ask_again(tx: Tx, row: TaskRow) -> None:
-    """Makes an inquiry that has been asked due now. A cancel raises the revision, which voids an answer on its way."""
+    """Makes an inquiry that was already asked due again, because a cancel voids any answer on its way."""
     Inquiry.objects.filter(pk=row.task_id, asked_at__isnull=False).update(due_at=tx.now_us)
 
 

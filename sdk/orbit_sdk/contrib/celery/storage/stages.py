@@ -11,7 +11,7 @@ from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
 
 
 class Stage(enum.Enum):
-    """This is finer than the row's `state`."""
+    """A finer form of the row's `state`."""
 
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
     REQUEUED = enum.auto()  # A run has put the message back in its queue, so the next run is a redelivery.
@@ -23,15 +23,15 @@ class Stage(enum.Enum):
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     REVOKED = enum.auto()
-    IGNORED = enum.auto()
-    MOVED = enum.auto()
+    IGNORED = enum.auto()  # after `Ignore` or `replace()`
+    MOVED = enum.auto()  # retried in another queue
 
 
 class Transition(enum.Enum):
     START = enum.auto()  # An attempt begins, perhaps after one that was lost.
     END = enum.auto()
     OVERRULE = enum.auto()  # Orbit's final state differs from the result that was reported.
-    REOPEN = enum.auto()
+    REOPEN = enum.auto()  # The task is replayed.
     LINK = enum.auto()  # The synchronizer learns the task's ID before any attempt does.
     PURGE = enum.auto()
     # The synchronizer takes the tasks of a mass cancel out of their queues, and reports them later, in batches. A

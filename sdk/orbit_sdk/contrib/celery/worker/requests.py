@@ -64,6 +64,7 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
 
 
 def reopen(task: Task, payload: Any, delivery: Delivery, task_id: str) -> None:
+    """Queue the delivery again for the replay `task_id`."""
     with read_committed():
         if deliveries.reopen(delivery, task_id):
             _forget_outcome(task, payload, delivery)
@@ -96,7 +97,7 @@ def failure_of(error: BaseException) -> Conclusion:
 
 @concealed
 def fail(request: Request, delivery: Delivery, error: Exception) -> None:
-    """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if the row has changed."""
+    """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if `delivery` is stale."""
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
         with presence.watching_hooks(request, delivery.reference):
@@ -130,7 +131,7 @@ def announce_failure(request: Request, error: Exception) -> None:
 
 @concealed
 def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Conclusion:
-    """Store the task as REVOKED and send `task_revoked`, unless the row has changed. Always return the conclusion."""
+    """Store the task as REVOKED and send `task_revoked`, unless `delivery` is stale. Always return the conclusion."""
     backend = request.task.backend
     context = internals.context_of(request)
     conclusion = Conclusion(DeliveryState.REVOKED, reason)

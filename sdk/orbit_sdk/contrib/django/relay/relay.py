@@ -47,7 +47,7 @@ BOOKMARK_SECONDS = 1.0
 
 STREAM_WAKE_UPS = 5  # This many wake-ups within STREAM_SECONDS are a stream.
 STREAM_SECONDS = 1.0
-STANDBY_SECONDS = 0.5
+STANDBY_SECONDS = 0.5  # how often a standby tries to take the lease
 
 
 class ProjectTable(OutboxTable):
@@ -165,6 +165,7 @@ class Relay:
                     self._pause_after(result, pacer, turns, interval, is_quiet=is_quiet)
 
     def _pause_after(self, result: RoundResult, pacer: Pacer, turns: Turns, interval: float, *, is_quiet: bool) -> None:
+        """Wait for the next round, unless more work is due."""
         made_progress = result.seen > result.later
         is_backlog = made_progress and result.seen >= self._batch
         if is_backlog or result.has_more_to_erase or result.has_open_cancels:
@@ -194,7 +195,7 @@ class Relay:
         return RoundResult()
 
     def _update_listening(self, wake_ups: Announcements, turns: Turns, result: RoundResult) -> None:
-        if result.seen and not result.is_retry:
+        if result.seen and not result.is_retry:  # If only a poll found this work, announcements are unreliable.
             wake_ups.record_new_work()
         if turns.is_holder:
             wake_ups.subscribe()
@@ -227,7 +228,6 @@ class Relay:
             raise OrbitError("sensitive arguments stay in the outbox, because Orbit is unavailable")
 
     def _prune_if_due(self, kept: timedelta | None) -> bool:
-        """Delete one batch of expired entries, and return whether there may be more."""
         try:
             return self._pruner.step_if_due(kept)
         except OrbitError as error:
@@ -304,13 +304,14 @@ class Turns:
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:
-        """Renew the lease. Before the round, that statement would delay an entry."""
+        """Renew the lease. Doing so before the round would delay its entries."""
         if self._lease is not None:
             if has_sent:
                 self._lease.record_success()
             self._lease.refresh()
 
     def record_failure(self, error: Exception | None = None) -> None:
+        """Let another relay take over the wake-ups and the lease."""
         self._wake_ups.close()
         if self._lease is not None:
             self._lease.record_failure(error)
@@ -328,5 +329,5 @@ class Turns:
             is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
             if not is_stream:
                 return True
-            stopping.wait(BATCHING_SECONDS)  # Otherwise each wake-up would cost a pass.
+            stopping.wait(BATCHING_SECONDS)  # This handles a stream's wake-ups in batches.
         return False

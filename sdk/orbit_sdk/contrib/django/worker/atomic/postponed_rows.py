@@ -1,4 +1,4 @@
-"""Postpones the outbox rows that an early callback wrote, until the callbacks before it have run.
+"""Postpones the outbox rows that an early callback wrote, until the late callbacks before it have run.
 
 The worker keeps moving their date, which relays of every release respect. After a crash, they become due by themselves.
 """
@@ -35,7 +35,7 @@ _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote 
 
 
 class PostponedRows:
-    """The rows of one transaction, by early callback."""
+    """Postpones one transaction's rows. Each `add` runs a callback, whose rows one `release_next` later releases."""
 
     def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx
@@ -119,7 +119,7 @@ class _CallbackRows:
                 wake_relay_on_commit(self._alias, destination)
 
     def make_due_in(self, seconds: float) -> None:
-        """`created_at` moves too, because delays, expiry and the order of cancels count from it."""
+        """Redate the rows. `created_at` moves too, because delays, expiry and the order of cancels count from it."""
         moment = timezone.now() + timedelta(seconds=seconds)
         # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
         lead = F("created_at") - F("next_attempt_at")

@@ -53,7 +53,7 @@ class AttemptRef:
     namespace_id: str
     # True in a release that must undo the attempt's start: the claim has started it, but its code never ran.
     unsent: bool = False
-    # Allows `unsent` for a task that is not safe to repeat, if this session's claims start those too.
+    # Whether `unsent` also applies to a task that is not safe to repeat, because a claim may have started it.
     may_be_unsafe: bool = False
     queue_scope: frozenset[str] | None = None
 
@@ -66,7 +66,7 @@ class Claimant:
     session_id: str
     queue_ids: tuple[str, ...]
     handler_refs: tuple[int, ...]
-    resource_keys: bool
+    resource_keys: bool  # whether it accepts tasks with a resource key
 
 
 class Declaration(NamedTuple):
@@ -92,7 +92,7 @@ class Starter:
     session_id: str
     worker_name: str
     supports_steps: bool = False
-    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)
+    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by `handler_ref`
 
     def reconciles(self, handler_ref: int) -> bool:
         """Whether the handler has a reconcile function, which makes its tasks unsafe to repeat without asking."""

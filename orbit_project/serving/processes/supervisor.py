@@ -50,7 +50,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
 
     async def run(self, processes: int) -> bool:
-        """Returns False if one of the processes could never start."""
+        """Supervises until stopped. Returns False if one of the processes could never start."""
         loop = asyncio.get_running_loop()
         loop.set_default_executor(ThreadPoolExecutor(processes))  # Each thread waits for the exit of one process.
         on_stop_signal(loop, self._stop)
@@ -135,7 +135,7 @@ class Supervisor:
             self._dispatch(connection)
 
     def _accept(self) -> None:
-        """While no process can take connections, they stay in the listen backlog until one reports."""
+        """Accepts connections. While no process can take them, they stay in the listen backlog until one reports."""
         may_continue = self._accept_batch()
         if not may_continue:
             self._is_accepting = False
@@ -173,7 +173,7 @@ class Receiver:
     _unreported: int = 0
 
     def take(self, held: int) -> socket.socket | None:
-        """Raises EOFError if the supervisor has exited.
+        """Returns the next connection, if any. Raises EOFError if the supervisor has exited.
 
         A connection is reported before it is read, or an exit could hand a partly read request to another process.
         """
@@ -238,6 +238,7 @@ class ServerChild(Child):
         return True
 
     def read_reports(self) -> bool:
+        """Returns False once the link is closed."""
         try:
             data = self.link.recv(_READ_BYTES)
         except BlockingIOError:

@@ -89,16 +89,16 @@ class ScheduleChange(NamedTuple):
     """One call of `set_schedule` or `delete_schedule`, which may wait in an outbox."""
 
     name: str
-    deleted: list[str]
+    deleted: list[str]  # the names of the plans to delete
     times: dict[str, Any]  # an interval, or a cron expression and a time zone
-    task: SubmitTask | None
+    task: SubmitTask | None  # None for a deletion
     own_options: list[str] | None = None  # the members of `task` that its call has chosen, which deploys do not change
 
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task, self.own_options)
-        # With `renamed`, the server also finds the plan under its task's new name. When old names are cleaned up after
-        # `_set_plan`, that would delete the new plan.
+        # With `renamed`, deleting "old:daily" also deletes "new:daily" if the task was renamed. After `_set_plan`, that
+        # would delete the plan that was just set.
         is_deletion = self.task is None
         for name in self.deleted:
             client.call(post("/v1/plans:delete", {"name": name, "renamed": is_deletion}, any_object))

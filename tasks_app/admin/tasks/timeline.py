@@ -290,9 +290,7 @@ class Timeline:
         if last.state != StepState.SIGNAL:  # The record that ended the wait is its timeout, not the signal.
             return Row("signal", activity.name, _("Timed out"), "warning", began_at, activity.until)
         row = Row("signal", activity.name, _("Received"), "success", last.done_at, result=self._result(last))
-        if (
-            last is activity.first
-        ):  # The signal is the activity's only record, so the start of the wait must be inferred.
+        if last is activity.first:  # The signal is the only record, so the start of the wait must be inferred.
             began_at = self._suspended_for(last)
         if began_at is not None and last.done_at is not None and began_at < last.done_at:
             row.start, row.end = began_at, last.done_at

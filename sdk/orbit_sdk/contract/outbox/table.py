@@ -36,6 +36,7 @@ _AWAITED_ENTRY = (
     f" AND e.canceled_at IS NULL AND e.superseded_by IS NULL AND NOT e.{old_rows.IS_CANCELING}"
 )
 IS_DELIVERABLE = f"{_PENDING_AND_DUE} AND ({_AWAITED_ENTRY}) IS NULL"  # takes the destination and the current time
+# This also accepts a command whose entry is due, because a round sends the entries first.
 _ENTRY_IS_DECIDED_OR_DUE = f"({_AWAITED_ENTRY} AND (e.state = 'REFUSED' OR e.next_attempt_at > %s)) IS NULL"
 _ANY_DUE = " UNION ALL ".join(
     f"(SELECT 1 {source} ORDER BY next_attempt_at LIMIT 1)"
@@ -187,7 +188,7 @@ class OutboxTable:
         )
         now = self.timestamp()
         rows = self.execute(statement, *[value for group in newest for value in (now, group, self.destination)])
-        # An atomic task's entry is dated in the future until its `on_commit` callback makes the call.
+        # `is_made` is false for an atomic task's entry, which is dated in the future until `on_commit` makes the call.
         return [
             entry_id
             for entry_id, position, group, is_made in rows
@@ -224,7 +225,7 @@ class OutboxTable:
         statements.update_where(self.connection, changes, "state = 'PENDING'")
 
     def record_outcomes(self, changes: Mapping[int, Changes], *, tombstones: Collection[int]) -> None:
-        """An entry that was canceled during the request stays pending, so that its tombstone is sent."""
+        """Store the results of a send. An entry that was canceled meanwhile stays pending, to send its tombstone."""
         now = {"updated_at": self.timestamp()}
         calls = {entry_id: new | now for entry_id, new in changes.items() if entry_id not in tombstones}
         canceled = {entry_id: new | now for entry_id, new in changes.items() if entry_id in tombstones}
@@ -241,6 +242,7 @@ class OutboxTable:
             return list(cursor.fetchall()) if cursor.description else []
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
+        """Return the time `seconds` from now, as an SQL parameter."""
         return self.moment(self.now() + timedelta(seconds=seconds))
 
     def moment(self, value: datetime) -> Timestamp:
@@ -254,6 +256,7 @@ class OutboxTable:
         return max(0, (stored.astimezone(UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
 
     def _keys_after(self) -> str:
+        """Select pending entries. The SQL takes the destination and a hash to exceed."""
         table = self.by_index("orbit_outbox_by_key")
         return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
 
@@ -282,7 +285,7 @@ class OutboxTable:
         return f"LIMIT (SELECT {limit:d})" if self.connection.vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:
-        """Name a column that is in no index. MariaDB may scan an index that has all of a query's columns."""
+        """Return a true condition on an unindexed column, or MariaDB may scan an index that covers the query."""
         return " AND LENGTH(task_id) >= 0" if self.connection.vendor == "mysql" else ""
 
     def by_index(self, name: str, table: str = ENTRY_TABLE) -> str:

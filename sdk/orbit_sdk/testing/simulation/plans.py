@@ -64,11 +64,10 @@ class StoredPlans:
         self._plans: dict[str, _StoredPlan] = {}
 
     def set(self, name: str, times: dict[str, Any], task: dict[str, Any]) -> None:
-        # A running interval does not start again.
         when = times.get("cron") or timedelta(milliseconds=times["interval_ms"])
         plan = _StoredPlan(when, times.get("timezone", "UTC"), task)
         before = self._plans.get(name)
-        if before is not None and before.when == when:
+        if before is not None and before.when == when:  # An unchanged interval does not start again.
             plan.age = before.age
         self._plans[name] = plan
 

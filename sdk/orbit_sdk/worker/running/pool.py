@@ -35,7 +35,7 @@ class Loss(enum.Enum):
 
 
 def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
-    """None lets the attempt's lease expire."""
+    """Return the report for an attempt that has lost its child, or None to let its lease expire."""
     if loss is Loss.NOT_STARTED:
         return failure("PROCESS_NOT_STARTED", message, retryable=True)
     if context.cancel_reason == "LEASE_LOST":  # The child's death is the consequence, not the cause.
@@ -53,7 +53,7 @@ class PoolOptions:
 
 class Pool:
     def __init__(self, options: PoolOptions, credentials: Credentials, on_started: Callable[[], None]) -> None:
-        self._on_started = on_started
+        self._on_started = on_started  # wakes the worker, even after a failed start
         self.credentials = credentials  # replaced after a rotation; children get them with their next message
         self._options = options
         self._lock = threading.RLock()
@@ -219,6 +219,7 @@ class Pool:
         return future
 
     def _renew(self, index: int, old: Child | None, future: Future[Child] | None) -> None:
+        """Run in `_replace`'s thread. `future` gets the new child, if one is needed."""
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)

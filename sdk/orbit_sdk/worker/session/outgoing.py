@@ -1,7 +1,7 @@
 """Queues what a worker has to send, and packs as much into frames as `Requests` has room for.
 
-Progress is sent with the renewal of a lease, so new progress makes one early. The server rejects progress after a
-`finish`, so `finish_after_progress` queues that once the last progress has been sent.
+Progress travels in the renewal of a lease, so new progress causes an early renewal. The server rejects progress after
+a `finish`, so `finish_after_progress` queues the `finish` only once the last progress has been answered.
 """
 
 from collections import deque
@@ -134,6 +134,8 @@ def take_batch[T](queue: deque[T]) -> list[T]:
 
 @dataclass(slots=True)
 class LateWork:
+    """The attempts that have lost their leases, but still run or have results to send."""
+
     are_results_accepted: bool = False
     # The handlers that still run without a lease. The server refuses their renewals, but learns from them that a retry,
     # or the next task with the key, must wait.
@@ -149,6 +151,8 @@ class LateWork:
 
 @dataclass(eq=False)
 class Renewals:
+    """Builds the `renew` frames, which extend leases and carry progress."""
+
     _slots: Slots
     _leases: LeaseClock
     _late: LateWork
@@ -160,7 +164,7 @@ class Renewals:
     def lease_frames(self, now: float) -> list[str]:
         if now < self.next_scan_at:
             return []
-        # A scan visits every attempt, so scans are spaced out.
+        # A scan visits every attempt, so there are only five per renewal interval.
         self.next_scan_at = now + self._leases.lease_seconds / 15
         renewable = (*self._slots.leased, *self._late.running)
         due = deque(attempt for attempt in renewable if attempt.renew_at <= now)

@@ -1,7 +1,7 @@
 """Reads and writes a task's records, which Orbit stores as steps.
 
-The limits on their number and size are checked in advance. Otherwise Orbit could refuse the record of a gather or an
-atomic step that has already taken effect.
+Callers check the limits on their number and size in advance, with `has_room`. Otherwise Orbit could refuse the record
+of a gather or an atomic step that has already taken effect.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -32,7 +32,8 @@ class Journal:
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self.wait_kinds: dict[str, str] = {step["name"]: step["wait"] for step in recorded if step.get("wait")}
-        self.is_resuming = bool(self.done)  # Earlier attempts have left records, and this one has added none.
+        # Earlier attempts have left records and this one has added none, so it may still be repeating their path.
+        self.is_resuming = bool(self.done)
         self._report = report
         self._numbers = numbers
 
@@ -54,7 +55,7 @@ class Journal:
                     raise
 
     def record_result(self, name: str, result: Any) -> Work:
-        """Record a step's return value. A result that looks like the record of a wait gets a *marker* first."""
+        """Record a step's return value. If it looks like a wait's record, a *marker* record says that it is not."""
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)
         return (yield from self.record(name, result))
@@ -64,11 +65,13 @@ class Journal:
         return self._report(name, "DONE", _encoded(name, value))
 
     def result_of(self, name: str) -> Any:
+        """Return a step's recorded result. Fail if the record belongs to a wait."""
         if step_codec.is_wait_record(self.done[name]) and not self._is_marked_as_result(name):
             raise kind_changed(name)
         return self.done[name]
 
     def read[T](self, name: str, decode_record: Callable[[object], T]) -> T:
+        """Decode one of the SDK's own records, such as a wait. Fail if it is a step's result or of another kind."""
         if self._is_marked_as_result(name):
             raise kind_changed(name)
         try:
@@ -86,14 +89,14 @@ def kind_changed(name: str) -> Fail:
 
 
 def _encoded(name: str, result: object) -> str:
-    text = encode_text(marked(result), level=_RESULT_LEVEL)
+    text = encode_text(marked(result), level=_RESULT_LEVEL)  # `marked` lets Decimals keep their type.
     if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
         raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
     return text
 
 
 def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
-    """Whether further steps fit. Signals do not count, nor do gathers' outcomes, which Orbit drops to make room."""
+    """Whether further steps fit. Signals do not count, nor do gathered results, which Orbit drops to make room."""
     done = dict(done)  # Another thread may record a step.
     gathers = [name for name, value in done.items() if step_codec.is_wait_record(value) and "children" in value]
     droppable = set(map(step_codec.outcomes_name, gathers))

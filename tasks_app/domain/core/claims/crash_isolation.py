@@ -1,6 +1,7 @@
 """Keeps a task that kills its worker from making the tasks that ran beside it fail too.
 
-Nobody knows which task caused a worker's death, so every task with `losses` (expired leases) is a suspect.
+Nobody knows which task caused a worker's death, so every task with `losses` (expired leases) is a suspect. A worker may
+not hold several suspects if one of them is on its last retry.
 """
 
 import random
@@ -37,15 +38,15 @@ class CrashIsolation:
 
     def postpone(self, task: TaskRow) -> None:
         now_us = self._ledger.tx.now_us
-        # The delay grows, so that claims meet the task less often in a long conflict.
+        # The delay grows with the task's wait, so that claims meet the task less often in a long conflict.
         delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
         self._ledger.postpone(task, until=now_us + random.randint(1, delay_us))  # noqa: S311 - jitter
         self.postponed_any = True
 
     def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Returns the candidates before the first that the session may take. `admit` will refuse them all.
+        """Returns the leading candidates that the session may not take, so that the claim can postpone them together.
 
-        It takes no locks, because other claims would skip tasks that this one may not take.
+        `admit` will refuse them all. The read takes no locks, because other claims would skip the locked tasks.
         """
         if not candidates:
             return []
@@ -82,4 +83,5 @@ def can_survive_loss(task: TaskRow) -> bool:
 
 
 def _needs_separation(task: TaskRow) -> bool:
+    """Whether the task is safe to repeat, but one more loss would fail it."""
     return task.retry_mode == RetryMode.SAFE and not can_survive_loss(task)

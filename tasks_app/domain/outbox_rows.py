@@ -103,10 +103,10 @@ class _Signal(Message, tag_field="kind", tag="SIGNAL"):
 class _Schedule(_Placed, tag="SCHEDULE"):
     reference: Id
     name: str
-    deleted: _Names
+    deleted: _Names  # plans to delete
     times: Raw
-    task: Omittable[Raw] = None
-    own_options: Omittable[_Names] = None
+    task: Omittable[Raw] = None  # absent in a deletion
+    own_options: Omittable[_Names] = None  # the members of `task` that deploys must not change
 
 
 _Command = _Cancel | _Signal | _Schedule
@@ -138,7 +138,7 @@ class Delivery:
         answers: dict[int, Answer] = {}
         calls: dict[int, Submission] = {}
         commands: dict[int, _Command] = {}
-        stopped: set[str | None] = set()
+        stopped: set[str | None] = set()  # the sequence keys of the calls that must be sent again
         for index, node in enumerate(nodes):
             try:
                 row = _read_row(node)
@@ -242,12 +242,11 @@ class Delivery:
             requests[task_id] = requests[task_id].combined_with(request) if task_id in requests else request
         handled = relayed_cancels.cancel_for_relay(self.principal, requests, self.actor) if requests else {}
         answers = {task_id: _answer_to_cancel(answer) for task_id, answer in handled.items()}
-        for task_id in (
-            requests.keys() - handled.keys()
-        ):  # It is missing or out of scope. Canceling it alone says which.
+        # The other tasks are missing or out of scope. Canceling each alone raises the right error.
+        for task_id in requests.keys() - handled.keys():
             try:
                 cancel_task(self.principal, task_id, relayed_cancels.cancel_of(requests[task_id], self.actor))
-                answers[task_id] = Answer(Status.UNFINISHED)
+                answers[task_id] = Answer(Status.UNFINISHED)  # The task has arrived meanwhile.
             except OrbitError as error:
                 answers[task_id] = _answer_to(error)
         return answers
@@ -265,8 +264,8 @@ class Delivery:
 
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
         principal, task = self.principal, text_of(row.task)
-        # Each of these names stores the position of its latest change. `row.reference` would not do, because equally
-        # named schedules of other tasks share it.
+        # `require_latest` stores the position under each name, or raises Overtaken.
+        # `row.reference` cannot replace the names, because equally named schedules of other tasks share it.
         names = {row.name, *row.deleted}
         require_latest = partial(editing.advance_position, principal.namespace_id, names, row.position_in(outbox))
         try:

@@ -8,8 +8,9 @@ that it has left before, or for tasks that would have to wait in its reserve.
 may be the only worker. Every server claims for its free slots once per cycle, so no other worker is free for such a
 task, and servers need not tell each other which workers are silent.
 
-`Races` saves futile claims. Each lost race makes the server skip one more tick between polls of a busy event tail, and
-each success one fewer. The connection with the shortest interval decides, because no other server may serve its queues.
+`Races` makes a server read a busy event tail less often while other servers claim its tasks first. Each lost race adds
+a tick to a connection's interval, and each success removes one. The shortest interval applies, because that
+connection's queues may have no other server.
 """
 
 from bisect import bisect_left
@@ -29,7 +30,7 @@ from tasks_app.states import Lane
 from workers_app.connected_workers import workers_at
 
 PATIENCE_SECONDS_MAX: Final = 1.0
-# If the other workers do not take a task in that time, this worker leaves them nothing for this long.
+# If a task that a worker has left outlasts its patience, it leaves nothing to its peers for this long.
 SUSPENSION_SECONDS: Final = 5.0
 # If a prefetching worker finds that it need not leave any task, it skips that check for this long.
 BACKLOG_SECONDS: Final = 1.0
@@ -176,6 +177,7 @@ class Races:
         return 1 in self._ticks_per_poll.values()
 
     def take_poll(self) -> bool:
+        """Counts a tick, and returns whether to read the event tail in it."""
         ticks_per_poll = min(self._ticks_per_poll.values(), default=1)
         is_due = self._skipped_ticks + 1 >= ticks_per_poll
         self._skipped_ticks = 0 if is_due else self._skipped_ticks + 1
@@ -209,8 +211,9 @@ class Peers:
         self._workers.pop(namespace_id, None)
 
     def demand(self, tx: Tx, claimant: Claimant, queue_ids: Collection[str]) -> Demand | None:
+        """Returns None if the worker has no peers or is draining."""
         workers = {worker.session_id: worker for worker in self._connected(tx, claimant.namespace_id)}
-        own = workers.pop(claimant.session_id, None)  # A draining worker is not listed.
+        own = workers.pop(claimant.session_id, None)
         if own is None:
             return None
         peers = [worker for worker in workers.values() if _can_replace(worker, own, queue_ids)]

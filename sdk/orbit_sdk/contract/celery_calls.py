@@ -23,7 +23,7 @@ class CeleryCall(NamedTuple):
     argsrepr: str
     kwargsrepr: str
     is_hidden: bool  # The payload may contain something that its caller has hidden.
-    has_json: bool
+    has_json: bool  # The arguments are stored as JSON.
 
 
 def celery_call(payload: str) -> CeleryCall | None:
@@ -62,7 +62,7 @@ def shown_payload(payload: str) -> str:
 
 
 def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
-    """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments."""
+    """Guess from its reprs whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments."""
     if "args" not in document or has_hiding_signature(document):
         return True
     # A repr may escape an apostrophe.

@@ -77,10 +77,10 @@ class Selection(NamedTuple):
     verb: str
     key: str  # makes a form that is sent twice store one operation
     revisions: list[tuple[str, int]]  # task ID, revision
-    query: str | None = None
+    query: str | None = None  # the query string of a large selection
     rendered_at_us: int = 0
     search_mode: str | None = None
-    listed_by: str | None = None  # the query string that a small selection was listed with
+    listed_by: str | None = None  # the query string of a small selection
 
 
 def _is_large(selection: Selection) -> bool:
@@ -204,7 +204,7 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _eligible(
         self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb, *, with_delayed: bool = False
     ) -> QuerySet[Task]:
-        """Returns the tasks that `verb` applies to. It names namespaces or queues, with which the indexes begin."""
+        """Returns the tasks that `verb` applies to, filtered by namespace or queue so that an index can be used."""
         action = _ACTIONS[verb]
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
@@ -227,6 +227,7 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
+        """Returns the operation's ID, or None for a cancel of only follow-up tasks."""
         revisions, left_out = selection.revisions, 0
         if _is_large(selection):
             tasks = self._large_selection(request, listing, selection)
@@ -330,6 +331,7 @@ def _store_cancel_by_filter(
 def read_selected(
     request: HttpRequest, task_ids: list[str], *columns: str
 ) -> tuple[list[tuple[Any, ...]], list[tuple[str, str]]]:
+    """Returns each task's `columns`, and the IDs and formatted calls of the first few."""
     first_ids = task_ids[:SAMPLES_SHOWN]
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD), among=first_ids)
     rows: list[tuple[Any, ...]] = []
@@ -398,7 +400,7 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Leaves out the children of flows, which are always canceled."""
+    """Counts the unselected, unfinished children, except those of flows, which are always canceled."""
     flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
     children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)

@@ -8,8 +8,8 @@ An entry's `position` is its place in the outbox, which shows the latest call of
 Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The task's ID ends
 with a *suffix* derived from the creator's idempotency key.
 
-The restored database has no record of the scheduled runs since the backup, so a server would treat them as missed, and
-could repeat them.
+Scheduled runs since the backup are recovered too, because a server would otherwise treat them as missed, and could
+repeat them.
 """
 
 from collections import Counter, defaultdict

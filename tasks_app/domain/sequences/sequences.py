@@ -68,7 +68,7 @@ class NewHead(NamedTuple):
 class Changes:
     def __init__(self) -> None:
         self.sequence_ids: set[str] = set()
-        self.leaving: set[str] = set()
+        self.leaving: set[str] = set()  # the tasks that give up their places
         self.rechecked: set[str] = set()  # the sequences that a sweep is rechecking
         self.tasks: dict[str, TaskRow] = {}  # the locked tasks whose changes the ledger has yet to write
 
@@ -209,6 +209,7 @@ def halts(task: Task) -> bool:
 
 
 def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) -> dict[str, SequenceRow]:
+    """Runs the statements in `after`, and then locks the sequences."""
     select = (
         f"SELECT {', '.join(_COLUMNS)} FROM orbit_sequence{tx.dialect.force_primary_key()}"
         f" WHERE sequence_id IN ({placeholders(sequence_ids)}) ORDER BY sequence_id{tx.dialect.for_update()}"

@@ -43,6 +43,8 @@ class _Place(NamedTuple):
 
 
 class Sequences:
+    """For each batch, the relay calls `choose`, and then `stop_at` for each answer that is not final."""
+
     def __init__(self, table: OutboxTable) -> None:
         self._table = table
         self._cancel_waits = CancelWaits(table)
@@ -53,7 +55,10 @@ class Sequences:
         self._digests, self._stopped_at = {}, {}
 
     def choose(self, batch: Sequence[Entry]) -> list[Entry]:
-        """Replace each sequence's entries with its oldest ones, and leave out all entries that wait for cancels."""
+        """Return the entries to send, leaving out those that wait for cancels.
+
+        If the batch has N entries of a sequence, that sequence's N oldest are sent instead.
+        """
         self.begin_batch()
         self._digests = self._digests_of(batch)
         self._cancel_waits.begin_batch()
@@ -87,14 +92,14 @@ class Sequences:
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
     def _digests_of(self, batch: Sequence[Entry]) -> dict[int, str]:
-        """An entry without a place was sent by another relay, so a repeat changes nothing."""
+        """Return the digests by entry ID. An entry without a place was sent by another relay, and is safe to repeat."""
         ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
         if not ids:
             return {}
         return dict(self._table.execute(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
     def _in_order(self, batch: Sequence[Entry]) -> Iterator[int]:
-        """Yield the batch's IDs, with each sequence's oldest in place of its entries.
+        """Yield the batch's IDs, replacing each entry of a sequence with that sequence's next oldest.
 
         If a sequence's first entry is not due, its entries are postponed, or they would fill later batches.
         """
@@ -201,6 +206,7 @@ class CancelWaits:
         statement = _behind_cancels_statement(self._table.by_index("PRIMARY"), unique_or_debounced)
         cancel_postponed_by_id = dict(self._table.execute(statement, self._table.timestamp(), self._table.destination))
         self._waiting |= {entry_id for entry_id, is_postponed in cancel_postponed_by_id.items() if not is_postponed}
+        # Postpone all but the entries that have begun to wait in this batch.
         waiting_ids = cancel_postponed_by_id.keys() - (self._waiting - self._waited)
         self._table.postpone(dict.fromkeys(waiting_ids, self._table.timestamp(seconds=POSTPONE_SECONDS)))
         return [entry for entry in batch if entry.id not in cancel_postponed_by_id]

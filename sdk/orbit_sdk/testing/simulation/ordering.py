@@ -1,6 +1,7 @@
 """Keeps the tasks of a sequence in order, and those that share a unique key or a debounce key apart.
 
-A task's `place` is its rank in its sequence. Only while it waits behind the head, `due_at_turn` has its own start time.
+A task's `place` is its rank in its sequence. `due_at_turn` is set only while it waits behind the head, and keeps its
+original due time.
 """
 
 from collections.abc import Collection, Mapping
@@ -68,8 +69,8 @@ def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
 def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
     """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
 
-    The replay of a task that halts its sequence may *borrow* the key from the tasks that wait behind it. If one of
-    those made the replay a duplicate, neither would ever run. A borrower is the holder only if there is no other.
+    The replay of a task that halts its sequence may *borrow* the key: it ignores the tasks that wait in a sequence.
+    If it joined one of those, neither would ever run. A borrower is the holder only if there is no other.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*NOT_STARTED, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
@@ -85,6 +86,7 @@ def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
 
 
 def replaced_by(tasks: Collection[TaskRow], submission: dict[str, Any]) -> TaskRow | None:
+    """Return the task that a debounced submission supersedes."""
     group = _with_debounce_key(tasks, submission)
     return next((task for task in group if task.state in NOT_STARTED and not task.attempts), None)
 
@@ -94,7 +96,7 @@ def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
     others = _with_unique_key(tasks, task.document)
     if not task.attempts:
         others += _with_debounce_key(tasks, task.document)
-    is_newer = False
+    is_newer = False  # whether `other` was created after `task`
     for other in others:
         if other is task:
             is_newer = True

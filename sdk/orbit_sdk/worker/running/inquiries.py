@@ -29,7 +29,7 @@ from orbit_sdk.worker.workflows.reconciling import Answer, Done, Finding, Invali
 from orbit_sdk.worker.workflows.step_options import recorded_call
 from orbit_sdk.worker.workflows.step_values import recorded_form
 
-Wait = Callable[[Awaitable[object], OfferedTask], object]
+Wait = Callable[[Awaitable[object], OfferedTask], object]  # runs an async reconcile function to its end
 
 # Python cannot end a thread, so these limit the threads of calls that hang.
 CALLS_PER_TASK_MAX = 2
@@ -46,6 +46,7 @@ def find_answer(
 ) -> Answer:
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
+    # An atomic task's inquiry submits the children in its completion record.
     context = Context(
         attempt_id=inquiry.attempt_id,
         fencing_token=inquiry.fencing_token,

@@ -17,7 +17,7 @@ from tasks_app.states import Policy
 
 @dataclass(slots=True)
 class Limits:
-    """The limits of the application, or of any of the claim's queues."""
+    """Which kinds of limits the application or any of the claim's queues has."""
 
     has_start_rate: bool = False
     has_max_running: bool = False
@@ -66,7 +66,7 @@ class Fairness:
 
 @dataclass(slots=True)
 class Capacity:
-    """A queue is *open* while it has capacity."""
+    """How many more tasks a claim may take. A queue is *open* while it has capacity."""
 
     remaining: int = 0
     urgent_left: int = 0
@@ -77,7 +77,7 @@ class Capacity:
 
     reason: EmptyReason | None = None  # why the first closed queue is closed
     retry_at: int | None = None  # when a start rate or a hold allows the next start
-    may_have_more: bool = False
+    may_have_more: bool = False  # The search for tasks stopped early.
 
     limits: Limits = field(default_factory=Limits)
     contention: Contention = field(default_factory=Contention)
@@ -99,7 +99,7 @@ class Capacity:
 
 
 def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, QueueLimits]) -> Capacity:
-    """Includes this transaction's unwritten changes."""
+    """Returns a claim's initial capacity, counting this transaction's unwritten changes."""
     tx = ledger.tx
     rows = [_after_changes(ledger, limits) for limits in queues.values()]
     if not rows:
@@ -120,7 +120,8 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
     application_id = request.claimant.application_id
     starts = read_budgets(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
-    # If several reasons apply, the first of these is reported: a pause, a concurrency limit, a start rate.
+    # If several reasons apply, the first of these is reported: a pause, a concurrency limit, a start rate. So the
+    # application's reason is returned only if some queue has no earlier one.
     unpaused = [row for row in rows if not row.paused]
     limit = request.limit
     if application.free_permits is not None:
@@ -149,6 +150,7 @@ def _after_changes(ledger: Ledger, limits: QueueLimits) -> QueueLimits:
 def _add_queue(
     tx: Tx, capacity: Capacity, row: QueueLimits, *, wanted: int, starts: Starts | None
 ) -> EmptyReason | None:
+    """Adds an open queue to `capacity`, or returns why the queue is closed."""
     queue = row.queue
     if row.paused:
         return EmptyReason.QUEUE_PAUSED

@@ -54,7 +54,7 @@ class QueueRow(NamedTuple):
     has_standing_cancels: bool  # in its namespace, that may cover one of the submissions
 
     def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
-        """Returns the error if no further task fits. This only avoids writes: the guarded counter updates decide."""
+        """Returns the error if no further task fits. This only avoids writes: the ledger enforces the quotas."""
         if self.max_unfinished is not None and self.unfinished + added_to_queue >= self.max_unfinished:
             return errors.QueueFull()
         limit = self.application_max_unfinished
@@ -75,6 +75,7 @@ class Snapshot(NamedTuple):
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
+    """Converts the tombstones of relays before 2.0, and validates each submission."""
     return [
         Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.earlier_refusal)
         for submission in map(old_placeholders.converted, submissions)
@@ -100,8 +101,8 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         submission = candidate.submission
         if submission.key in new_by_key or submission.key in snapshot.merges.unique_keys.joined:
             break
-        # It must not overtake a refused submission. A debounce group needs no such check, because the quota of its only
-        # queue refuses the next call too.
+        # A call must not overtake a refused one of its sequence. Debounced calls need no such check: they share a
+        # queue, whose quota refuses the later call too.
         is_in_sequence = submission.request.sequence_key is not None
         if is_in_sequence and sequence_places.follows_refusal(submission, refused_with_unused_key):
             break
@@ -150,7 +151,7 @@ def _task_to_insert(tx: Tx, snapshot: Snapshot, new: NewTask, added_by_queue: Co
 
 
 def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
-    """The order of the steps determines which error a client gets if several apply."""
+    """Accepts one candidate or raises its refusal. If several errors apply, the order of the steps decides."""
     submission = candidate.submission
     request = submission.request
     unique_keys = snapshot.merges.unique_keys
@@ -203,7 +204,7 @@ def _quota_error(
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
-    """Passes on the mark of the submitting task, if that may have run before a restore."""
+    """Sets `restored_at` if the submitting task may have run before a restore."""
     if submission.request.restore_token is not None:
         # The token is a recovery's time, and becomes the task's fencing token. It must not be in the future, because a
         # later recovery marks only the tasks with lower tokens.

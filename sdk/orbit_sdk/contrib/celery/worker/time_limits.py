@@ -56,7 +56,7 @@ def handle_signals() -> None:
 
 
 def call_limited(request: Request, function: Callable[[], object], *, retries_timeout: bool) -> object:
-    """After Terminated, the caller must wait until the worker kills this process."""
+    """Call `function` under the time limits. After Terminated, the caller must wait until this process is killed."""
     hard, soft = request.time_limits
     hard = hard or request.task.time_limit or this_worker().time_limit or math.inf
     soft = soft or request.task.soft_time_limit or this_worker().soft_time_limit or math.inf
@@ -84,7 +84,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
 
 @dataclass
 class _Overseer:
-    """The fields that end in `_at` are monotonic times."""
+    """Is created in the child, and called in the worker. The fields that end in `_at` are monotonic times."""
 
     celery_id: str
     tenant: str | None

@@ -102,6 +102,7 @@ def node_to_start(alias: str) -> NodeOptions | None:
 
 @contextmanager
 def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
+    """Make `discovery.own_url` return `url`, also in child processes."""
     os.environ[discovery.OWN_NODE_VARIABLE] = json.dumps({node.name: url})
     try:
         yield

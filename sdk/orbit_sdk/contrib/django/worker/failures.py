@@ -100,7 +100,7 @@ class FailedTasks:
             return
         self._follow(_cause_of(entry, self._restored))
         if not is_canceled:
-            # The entry may have been canceled since it was read. If it was resent instead, it can fail again.
+            # Mark the entry even if it was canceled since it was read, but not if it was resent, and so can fail again.
             is_not_resent = Q(updated_at=entry.updated_at) | Q(canceled_at__isnull=False)
             OutboxEntry.objects.using(entries.database()).filter(is_not_resent, pk=entry.pk).update(
                 is_refusal_reported=True
@@ -144,7 +144,7 @@ def _cause_of(entry: OutboxEntry, restored: RestoredEntries) -> Cause:
 class FailedEntries:
     def __init__(self, destination: str) -> None:
         self._destination = destination
-        self._since: dict[str, datetime] = {}
+        self._since: dict[str, datetime] = {}  # the position of each watched task
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)
         self._due_at = 0.0

@@ -61,6 +61,7 @@ class Command(ServiceCommand):
         "With DEBUG and either node, restart the worker when the code changes."
     )
 
+    # Subclasses can turn these off.
     starts_node = True
     reloads = True
 
@@ -245,7 +246,7 @@ class Command(ServiceCommand):
         self._print(message)
 
     def _print(self, message: str) -> None:
-        """Write to standard output. Unlike `_report`, this never reaches a log, so it can show a password."""
+        """Write to standard output. Subclasses may log a `_report`, so only this may show a password."""
         self.stdout.write(f"orbit: {message}")
         self.stdout.flush()
 

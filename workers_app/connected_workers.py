@@ -23,7 +23,7 @@ from workers_app.models import WorkerSession
 
 
 def connected_workers(*namespace_ids: str) -> list[Worker]:
-    """Returns the workers that accept tasks. Those of a killed server stay in the table, but have no heartbeat."""
+    """Returns the workers that accept tasks, and have a recent heartbeat, which those of a killed server lack."""
     with reading() as tx:
         now_us = tx.now_us
     return workers_at(now_us, namespace_ids)

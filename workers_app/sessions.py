@@ -105,7 +105,7 @@ def _queue_ids(principal: Principal, names_or_ids: Sequence[str]) -> tuple[str, 
 
 
 def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
-    """Returns the worker's handlers by `handler_ref`. A handler has a second one for its tasks with recorded steps.
+    """Returns the worker's handlers by `handler_ref`. Tasks with recorded steps use a second ref for each handler.
 
     Missing rows are created now, so that the worker can claim a handler's first task.
     """
@@ -177,6 +177,8 @@ def _store_closure(tx: Tx, session: QuerySet[WorkerSession], closure: Closure) -
 
 
 def prune() -> int:
+    """Disconnects the sessions without a heartbeat, and deletes old ones."""
+
     def run(tx: Tx) -> int:
         without_heartbeat = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)
         without_heartbeat.filter(connection_id__isnull=False).update(connection_id=None, disconnected_at=F("seen_at"))

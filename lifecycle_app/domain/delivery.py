@@ -3,7 +3,7 @@
 Commands have no table. A row's `delivery` is WAITING until the node's answer is applied, and the intent's state says
 which command it needs.
 
-A command is sent once on each connection. The mark is committed first, and names the connection. So if the process dies
+A command is sent once on each connection. The row's `sent_connection_id` is committed first. So if the process dies
 before sending, the node's next connection gets the command, with the same operation id.
 """
 
@@ -26,6 +26,7 @@ _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
 
 
 def assign_waiting(namespace_ids: Collection[str]) -> None:
+    """Gives each waiting row without a storage node the least loaded one."""
     rows = _waiting_in(namespace_ids).filter(storage_node__isnull=True)
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
     gids_by_namespace: dict[str, list[int]] = {}

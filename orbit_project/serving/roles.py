@@ -1,4 +1,7 @@
-"""Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it."""
+"""Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it.
+
+`maintenance.py` describes the loops, such as `counting` and `folding`.
+"""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -69,7 +72,7 @@ class LoopsPart:
             loop.start()
 
     def begin_drain(self) -> None:
-        """The loops keep running, because leases do not wait and the other nodes may already have stopped."""
+        """Does nothing. Leases still expire during a drain, and no other node may be left to sweep them."""
 
     async def stop(self) -> None:
         await asyncio.to_thread(stop_all, self._loops, wait_seconds=self._stop_seconds)
@@ -147,7 +150,7 @@ def _metrics_part(load: Load) -> LoopsPart:
 def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
     parts: list[Part] = []
     dialect = backend_of(connections[DATABASE]).dialect
-    if not dialect.has_single_writer:  # Concurrent writers would contend for a queue's row.
+    if not dialect.has_single_writer:  # These loops spare concurrent writers the lock on a queue's row.
         count_parts_loop = folding(incarnation, load)
         key_ranks_loop = ranking(load)
         both_loops = [count_parts_loop, key_ranks_loop]

@@ -41,7 +41,7 @@ class OutboxWriter(Protocol):
 
 
 def tenants() -> Tenants:
-    """Return the Django project's tenants. Outside a project, each `project_part` is None."""
+    """Return the Django project's `Tenants`, or the base class outside a project."""
     kind: type[Tenants] = project_part("tenants") or Tenants
     return kind()
 

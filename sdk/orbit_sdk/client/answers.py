@@ -51,7 +51,7 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
             raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
-        # A workflow repeats its calls in each attempt. It gets the first task, even if it now names another queue.
+        # A workflow's repeated call gets the original task, so that task need not match the queue that it names now.
         required = {} if receipt.deduplicated and repeating_task_of(key) else requested
         if "queue_id" in required:
             _checked(receipt, "receipt", {"queue_id": required["queue_id"]})

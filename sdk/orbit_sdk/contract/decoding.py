@@ -30,7 +30,7 @@ class Malformed(ValueError):
 def decode[T](text: str, declaration: type[T], path: str = "") -> T:
     decoder, info = _prepared(declaration)  # type: ignore[arg-type]
     value: T
-    if r"\u0000" not in text:  # msgspec accepts it in any string.
+    if r"\u0000" not in text:  # Only `_read` refuses NUL in a string.
         with suppress(ValidationError):
             value = decoder.decode(text)
             return value

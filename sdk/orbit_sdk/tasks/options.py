@@ -130,7 +130,7 @@ class TaskOptions:
         return self._with({"tags": checked_sources((*(self.tags or ()), *added), "tags")}) if added else self
 
     def _with(self, checked_values: Mapping[str, Any]) -> TaskOptions:
-        """Like `replace`, which would check every option again, several times for each call."""
+        """Return a copy with these values. Unlike `replace`, it skips the checks, which would slow every call."""
         if not checked_values:
             return self
         changed = object.__new__(TaskOptions)

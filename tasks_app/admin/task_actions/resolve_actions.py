@@ -28,7 +28,6 @@ from tasks_app.models import Step, Task
 from tasks_app.states import Steps, StepState, TaskState
 
 ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
-
 CORRECTION_ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 EXAMPLE_STEPS_MAX: Final = 1_000
@@ -116,6 +115,7 @@ class ResolveStepForm(ReasonForm):
     is_dangerous=True,
 )
 def _resolve(operator: Operator, task: Task, data: FormData) -> Outcome:
+    """The action "decide" resolves a step, and "reconcile" a task."""
     decision = Decision(data["decision"])
     step = open_step(task) if decision is Decision.CONTINUE else None
     verdict = Verdict(decision, data["reason"], result=data["result"], step=step)
@@ -129,6 +129,7 @@ def _resolve(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def answered_steps(task: Task) -> list[str]:
+    """Returns the steps whose result an operator has entered."""
     if task.steps < Steps.RECORDED:
         return []
     steps = Step.objects.filter(task_id=task.task_id, state=StepState.DONE, decided_by__isnull=False)
@@ -178,7 +179,7 @@ def example_result(task: Task, name: str) -> str | None:
     same_handler = Task.objects.filter(
         task_id__in=task_ids, namespace_id=task.namespace_id, handler__handler=task.handler.handler
     )
-    not_sensitive = same_handler.filter(is_sensitive=None)
+    not_sensitive = same_handler.filter(is_sensitive=None)  # The column is true or NULL.
     newest_task_id = not_sensitive.order_by("-task_id").values_list("task_id", flat=True).first()
     return Step.objects.filter(name=name, task_id=newest_task_id).values_list("result", flat=True).first()
 
@@ -196,4 +197,4 @@ def check_step_result(task: Task, name: str, result: str | None) -> None:
 
 
 def _json_type(text: str) -> type:
-    return type(json.loads(text, parse_int=float))
+    return type(json.loads(text, parse_int=float))  # JSON has one type of number.

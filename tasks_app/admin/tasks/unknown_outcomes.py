@@ -146,6 +146,7 @@ def _query(incident: Incident, **filters: str) -> str:
 
 
 def list_details(rows: Sequence[Task]) -> dict[str, str]:
+    """Returns the task list's note for each UNKNOWN task. Later notes override earlier ones."""
     unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
     if not unknown:
         return {}
@@ -169,8 +170,7 @@ class IncidentFilter(NameFilter):
         return bool(self.value())  # Only links set this filter, so it is hidden while it has no value.
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        # The list's handler filter is applied here too. Otherwise other handlers' tasks could use up
-        # `FILTERED_TASKS_MAX`.
+        # `HandlerFilter`, which strips its value, is applied early, or other handlers' tasks could use up the limit.
         handler = request.GET.get(HandlerFilter.parameter_name)
         matching = (
             task.task_id

@@ -26,10 +26,12 @@ class Query:
         return values[0] if values else None
 
     def name(self, parameter: str) -> str | None:
+        """Reads a name, such as a handler's."""
         text = self.text(parameter)
         return None if text is None else require_name(parameter, text)
 
     def identity(self, name: str) -> str | None:
+        """Reads an ID."""
         text = self.text(name)
         return None if text is None else require_id(name, text)
 

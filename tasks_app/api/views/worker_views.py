@@ -4,7 +4,7 @@ A worker *postpones* a task that it cannot start yet, for example to keep a rate
 *advance* it. These requests list a worker's queues and handlers as its `hello` does, so they have the same limits.
 
 A watch request lists the recorded endings until a worker *confirms* that it has handled them. The routes under
-`/v1/failures` do the same for one kind, whose endings have their tasks' IDs.
+`/v1/failures` do the same for the kind FAILURE, where an ending's ID is that of its task.
 
 A worker first *claims* an alert, so that no other worker sends it too. It then sends the alert, and *confirms* that.
 """
@@ -160,7 +160,7 @@ class ReadyHandlers(Endpoint):
 class EndingWatch(Message):
     kind: Annotated[str, choice(EndingKind)]
     handlers: Omittable[_Handlers] = None
-    skipped_handlers: Omittable[_Handlers] = None
+    skipped_handlers: Omittable[_Handlers] = None  # only for the kind CELERY
     # Only later endings are listed, so that a worker can get past those that it cannot handle yet.
     after: Omittable[Id] = None
 
@@ -254,7 +254,7 @@ class FailuresConfirm(Endpoint):
 
 class AlertClaim(Message):
     kind: Annotated[str, choice(channels.WORKER_KINDS)] = Kind.INCIDENTS.value
-    latest_at: Omittable[Timestamp] = None
+    latest_at: Omittable[Timestamp] = None  # the time of the latest outbox refusal
 
 
 class AlertsClaim(Endpoint):

@@ -65,7 +65,7 @@ class _Sent(NamedTuple):
 
 
 def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | None:
-    """An alert covers one problem, or all that are due if an alert for each would exceed the rate limit."""
+    """Claims an alert for one due problem, or for all if separate alerts would exceed the rate limit."""
     lease = _lease_of(channel)
     row, now_us = lease.row, database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
@@ -141,7 +141,7 @@ def _lease_of(channel: Channel) -> RowLease[AlertChannel]:
 
 
 def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int) -> dict[str, _Sent]:
-    """A problem that has ended keeps only the time of a recent alert, which delays the next one if it returns."""
+    """Parses `sent`. An ended problem keeps only the time of a recent alert, to delay the next if it returns."""
     current = {problem.key for problem in problems}
     return {
         key: _Sent(newest_item_at if key in current else 0, at)

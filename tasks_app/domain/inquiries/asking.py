@@ -81,6 +81,7 @@ def _due(tx: Tx) -> QuerySet[Inquiry]:
 
 def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
     """Closes an inquiry whose task was reconciled by a server of a release without inquiries."""
+    # A cancel request changes `updated_at` too, but does not decide the outcome.
     is_untouched_or_canceled = Q(updated_at__lte=inquiry.opened_at) | Q(cancel_requested_at__isnull=False)
     unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
     is_decided = not unchanged.exists()
@@ -90,7 +91,7 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
 
 
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
-    """A RESTORED inquiry takes its real kind and its waiting time from what this worker declares for the handler."""
+    """Sets when the inquiry is due again. A RESTORED one first takes the kind and delay that the worker declares."""
     declared = respondent.handlers[inquiry.handler_ref]
     if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
         inquiry.kind, inquiry.after_ms = declared.kind.value, declared.reconcile_after_ms or 0
@@ -98,7 +99,7 @@ def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
     inquiry.asked_at = now
     give_up_at = inquiry.opened_at + timedelta(milliseconds=inquiry.after_ms, seconds=INQUIRY_SECONDS_MAX)
     if now >= give_up_at:
-        inquiry.due_at = None
+        inquiry.due_at = None  # This is the last time that it is asked.
     else:
         inquiry.due_at = now + max(timedelta(seconds=INQUIRY_LEASE_SECONDS), backoff(inquiry.asks))
     inquiry.save()
@@ -153,5 +154,5 @@ def _close(tx: Tx, *, task_id: str) -> None:
         Inquiry.objects.filter(pk=task_id).update(due_at=None, asked_at=tx.now_us)
     else:
         ending = TaskState(inquiry.ending)
-        decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
+        decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY  # `ending` overrides RETRY.
         decide(tx, row, Verdict(decision, _REASON, source=Source.INQUIRY, ending=ending), SYSTEM)

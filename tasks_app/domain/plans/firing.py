@@ -40,7 +40,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import Action
 
 PLANS_PER_PASS: Final = 50
-TURN_SECONDS: Final = 0.1
+TURN_SECONDS: Final = 0.1  # how long a pass, or one plan, fires before others get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5
 _failing: FailureBackoff[str] = FailureBackoff("plan")
@@ -71,8 +71,8 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     """Fires up to `limit` due plans, round robin by application. Unless it returns 0, call it again at once.
 
     An application is *flooding* if it sends more requests than this server can queue. Its plans that fire more than
-    once a minute are then *throttled*: only the most overdue one fires, and it is not counted. A failing plan is logged
-    and retried later, and blocks no others.
+    once a minute are then *throttled*: only the most overdue one fires, and the returned count omits it. A failing plan
+    is logged and retried later, and blocks no others.
     """
     fired_count = 0
     end = time.monotonic() + TURN_SECONDS
@@ -110,6 +110,7 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
 
 
 def fire_plan(plan_id: str) -> None:
+    """Fires one plan's due times now, before its definition is replaced."""
     with reading() as tx:
         now = tx.now_us
         row = tx.row(
@@ -129,6 +130,7 @@ def fire_plan(plan_id: str) -> None:
 
 
 def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, restored_at: int) -> None:
+    """Fires a restored plan's times up to `until`."""
     overdue = Plan.objects.filter(pk=plan.pk, active_version=plan.active_version, next_fire_at__lte=until)
     while (next_fire_at := overdue.values_list("next_fire_at", flat=True).first()) is not None:
         times = from_datetime(plan.activated_at), from_datetime(next_fire_at)
@@ -143,6 +145,7 @@ def _is_frequent(definition: str) -> bool:
 
 
 def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
+    """Returns the time and the due plans. A row's rank (`place`) is 1 for its application's most overdue plan."""
     exclusion = f" AND p.plan_id NOT IN ({dialect.placeholders(excluded)})" if excluded else ""
     with reading() as tx:
         if not tx.has_due("orbit_plan", "next_fire_at"):
@@ -187,7 +190,8 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     timing = plan.definition.timing()
     due_times = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
-    # A time that is left for later becomes late. Only CATCH_UP still fires the newest of those, so only they can wait.
+    # A deferred time could count as a misfire and be dropped. CATCH_UP fires the newest `catch_up_limit` misfires, so
+    # that many can safely be deferred.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
     is_only_one = len(due_times.fire) == 1 and not due_times.missed
@@ -202,7 +206,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
             if isinstance(result, _NotFired):
                 not_fired.append(result)
             elif result is not None and is_only_one:
-                return
+                return  # The task's transaction has advanced the plan.
     except _Superseded:
         return
     crash_points.point("plan.fired")

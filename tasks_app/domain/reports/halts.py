@@ -57,7 +57,7 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
     counts = dict(_places([sequence.pk for sequence in sequences]).values_list("sequence_id").annotate(n=Count("*")))
-    # A sequence that has ended since it was read has no places left, and so is missing from `counts`.
+    # A count includes the head. A sequence that has ended since it was read is missing from `counts`.
     return [
         Halt(sequence.sequence_key, sequence.head_id, from_datetime(sequence.halted_at), counts[sequence.pk] - 1)
         for sequence in sequences

@@ -1,7 +1,8 @@
 """Admits a task that is submitted as a child: its parent must be running, and must not have submitted it already.
 
 A replay must not repeat the children of the tasks that it continues. A child's idempotency key contains its parent's
-ID, so the earlier child is found by putting the original's ID in place of the replay's.
+ID, so the earlier child is found by putting the original's ID in place of the replay's. Here, a *record* is that
+of an idempotency key, not of a step.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,6 +39,7 @@ class NewChild(NamedTuple):
     link: Callable[[Tx, TaskView], None] | None = None  # makes the inserted task an earlier child's replay
 
     def tree_cancel(self, request: SubmitRequest) -> StandingCancel | None:
+        """Returns the cancel of the parent's tree, which spares a child that undoes work."""
         return None if self.parent is None or request.undo else cancel_of_late_child(self.parent)
 
 

@@ -23,7 +23,7 @@ Payload = dict[str, dict[str, Any]]
 class CancelRequest(NamedTuple):
     reason: str | None
     scope: str = "TASK"
-    defer: bool = False  # Orbit may postpone it if the task's end could start one that is yet to be canceled.
+    defer: bool = False  # More cancels of its group follow, so Orbit must not yet end a task that others wait for.
     require_unfinished: bool = False
     # The calls to cancel, by references and tags. Without either, the whole task is canceled.
     calls: tuple[str, ...] = ()
@@ -45,7 +45,7 @@ class CancelAnswer(NamedTuple):
     """If all fields are None, the cancel has been delivered."""
 
     refusal: str | None = None
-    pending: str | None = None  # DEFERRED or UNFINISHED, if it has to be sent again
+    pending: str | None = None  # DEFERRED: resend it last, without `defer`. UNFINISHED: resend it as it is.
     refusal_code: str | None = None  # the refusal's error code, unless it is FAILED_PRECONDITION
 
 

@@ -96,7 +96,7 @@ class Revocation(models.Model):
     id_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of Celery's task ID")
     signal: Integer = models.SmallIntegerField(default=0, help_text="for a running task; 0 lets it finish")
     revoked_at: Seconds = models.FloatField(db_index=True)
-    # A tenant's revocation spares the tasks of others. Its `id_digest` is derived from these two fields.
+    # A tenant's revocation spares the tasks of others. Its `id_digest` is a digest of `tenant` and `subject`.
     tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="that was active at the revoke")
     subject: OptionalText = models.CharField(max_length=32, null=True, help_text="a digest of the ID or stamp")
 

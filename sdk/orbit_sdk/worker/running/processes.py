@@ -73,7 +73,7 @@ class Outcome:
     """Announces a report, which is sent again after the job's cleanup."""
 
     report: Report | None
-    has_receivers: bool = False
+    has_receivers: bool = False  # Django signal receivers have yet to run.
 
 
 class Spent:
@@ -122,7 +122,7 @@ def is_spawned_child() -> bool:
 
 
 def serve(pipe: Connection, credentials: Credentials, routine: Routine, index: int) -> bool:
-    """Run jobs until asked to exit. Return False if the child is being replaced, and True if the worker stops."""
+    """Run jobs until asked to exit. Return, for the exit handlers, whether the whole worker is stopping."""
     inherit_json_output()
     _separate_from_worker(pipe)
     with guarded_forks(in_main_thread=True):
@@ -320,7 +320,7 @@ to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_work
 
 
 def set_overseer(overseer: Overseer | None) -> None:
-    """Once this has returned, the worker disregards a report from the previous overseer."""
+    """Replace the attempt's overseer. From then on, the worker disregards a report from the previous one."""
     to_worker.get()(SetOverseer(overseer))
 
 

@@ -36,7 +36,7 @@ class State(enum.Enum):
 
     ACTIVE = "active"
     DRAINING = "draining"
-    DRAIN_ACKNOWLEDGED = "drain_acknowledged"
+    DRAIN_ACKNOWLEDGED = "drain_acknowledged"  # The server has replied `draining`.
     DRAINED = "drained"
 
 
@@ -81,7 +81,7 @@ class WorkerProtocol:
     def is_drained(self) -> bool:
         """Whether the worker has nothing left to tell the server.
 
-        `drained` does not prove that, because the server also sends it after the last lease has expired.
+        The state DRAINED does not prove that, because it also follows the expiry of the last lease.
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
@@ -150,7 +150,7 @@ class WorkerProtocol:
         return self.paused or self.connection.follows_drain
 
     def _capacity(self) -> int:
-        """Return the capacity without the reserve. The server cannot count the handlers without a lease."""
+        """Return the capacity without the reserve, less the handlers without a lease, which the server cannot see."""
         if self._wants_no_offers:
             return 0
         return max(0, self.profile.capacity - self.slots.running_without_lease)
@@ -191,7 +191,7 @@ class WorkerProtocol:
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
         """Run, queue or release a started offer. It has a lease, so it takes a free slot even in a drain or a pause."""
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
-        is_held = self.offers.is_held(attempt)
+        is_held = self.offers.is_held(attempt)  # A snooze has asked for a hold that the server has yet to apply.
         # Without a reserve, the server starts an offer only if the worker has announced a slot for it.
         runs_at_once = is_first_in_queue or self.offers.reserve is None
         if runs_at_once and not is_held:
@@ -334,7 +334,10 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """Queue a handler's outcome. None lets its lease expire, unless the server waits for the handler's end."""
+        """Queue a handler's outcome, as late work if the lease is lost. None leaves the lease to expire.
+
+        Once it has expired, an attempt with `reports_its_end` is reported even with None.
+        """
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
         if attempt.reports_its_end and has_given_up_lease:
@@ -383,7 +386,7 @@ class WorkerProtocol:
         if attempt.phase is Phase.REPORTING:  # A thread that outlives its handler must not delay the result.
             return
         attempt.progress = progress
-        if not attempt.had_progress:
+        if not attempt.had_progress:  # The first is sent at once, and later progress periodically.
             attempt.had_progress = True
             self._outgoing.progress.append(attempt)
 

@@ -153,14 +153,14 @@ class ChildPublisher:
             return None
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        # The caller needs the ids of all accepted items, and an item with an unknown outcome may be one of them.
+        # An item with an unknown outcome may have been accepted, and the caller needs its id. The batch is repeated.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
         if other_failures and other_failures[0].to_repeat:
             raise OutcomeUnknown(str(other_failures[0].error))
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
-        """Return None if one has been deleted."""
+        """Return the tasks, or None if one has been deleted."""
         try:
             return _retry_until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:

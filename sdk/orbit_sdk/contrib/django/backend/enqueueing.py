@@ -68,14 +68,15 @@ class _Calls:
 
     def add(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         task = self._task
+        # After this round trip, keys are derived from what the task will receive.
         as_given = encoded(task, Call(list(args), dict(kwargs), task.priority))
         result = building.result_of_call(task, "", as_given, self._backend.alias)
-        args, kwargs = result.args, result.kwargs  # as the task will receive them
+        args, kwargs = result.args, result.kwargs
         submissions.check_arguments(task, self._backend, args, kwargs)
         key, is_new = self._builder.key(args, kwargs, (args, kwargs), for_outbox=self._uses_outbox)
         reference = reference_of(key) if self._uses_outbox else None
         call = Call(args, kwargs, task.priority, reference)
-        payload = (encoded(task, call) if as_given.typed else call).as_payload()  # Other arguments are JSON already.
+        payload = (encoded(task, call) if as_given.typed else call).as_payload()  # `typed` lists non-JSON arguments.
         template = self._builder.template(args, kwargs)
         if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
             check_submission(template)
@@ -107,7 +108,6 @@ class _Calls:
         return submissions.definition_of(self._task, self._options)
 
     def _note_written(self, written: Written) -> None:
-
         for result, earlier in zip(self.results, written.earlier, strict=True):
             update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)

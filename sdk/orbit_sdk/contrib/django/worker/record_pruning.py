@@ -1,7 +1,7 @@
 """Deletes the completion records of tasks that can no longer run or be replayed.
 
 A record lacks its task's ID, so Orbit is asked whether it has any task of the same queue and handler that is older than
-the record. If not, it has deleted the task, and so all its replays too. A restore cannot make it run again, because
+the record. If not, Orbit has deleted the task and all its replays. A restore cannot make the task run again, because
 every backup from within the retention period shows it as ended.
 """
 

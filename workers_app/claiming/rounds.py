@@ -38,6 +38,8 @@ class WaitlistKey(NamedTuple):
 
 
 class Membership(NamedTuple):
+    """The waitlists that a connection can join."""
+
     for_any_task: tuple[Waitlist, ...]
     for_normal_tasks: tuple[Waitlist, ...] = ()  # in a STRICT namespace, while it has no free slot for an urgent task
 
@@ -69,7 +71,7 @@ class Connection:
     claimant: Claimant
     application: Application
     membership: Membership
-    waitlists: tuple[Waitlist, ...] = ()
+    waitlists: tuple[Waitlist, ...] = ()  # those that it is on now
     state: RequestState = RequestState.IDLE
     free_capacity: int = 0
     reserve: int = 0
@@ -129,7 +131,7 @@ class Waitlist:
     expects_work: bool = False
     # The work that was announced after its last claim began. That claim may have missed it.
     announced_since_claim: Announced = Announced.NOTHING
-    claims_that_left_tasks: int = 0  # in a row
+    claims_that_left_tasks: int = 0  # consecutive claims that left tasks to other workers
 
     def claim_began(self) -> None:
         if self.announced_since_claim is not Announced.NOTHING:

@@ -24,7 +24,7 @@ from tasks_app.domain.limits.queue_limits import is_scarce
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Contender, Key
 
-_READS_MAX = 4  # per call, if the keys that it reads keep turning out to be closed or to have no task
+_READS_MAX = 4  # how often a queue's keys are read, if they keep turning out to be closed or to have no task
 
 _COLUMNS: Final = "t.tier, t.dispatch_at, t.available_at, t.task_id, t.fairness_key, t.lane, t.handler_ref"
 
@@ -70,7 +70,7 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
     """Returns how many of the chosen tasks the worker may take.
 
     A prefetched task starts regardless of shares, so a *slow* key, whose latest task ran long, could occupy every slot.
-    Once it has one, the claim stops before prefetching its task, and no later task may overtake that.
+    If such a key has a slot, neither its task nor any later one is prefetched (see `until_slow_key`).
     """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
@@ -100,7 +100,8 @@ def _read_keys_and_tasks(
 ) -> Read[_KeysWithTasks]:
     """Reads the keys whose turn is next, and their first tasks.
 
-    If some rows are useless, the row limit may have cut off a key that deserves a slot, so the read is repeated.
+    If some rows are useless, the row limit may have cut off a key that deserves a slot, so the read is repeated. A
+    *stale* row is stored as open, but is closed or has no task.
     """
     tx = ledger.tx
     skipped: set[tuple[str, Group]] = set()
@@ -113,7 +114,7 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        # The first read covers the claim itself, so only the spares can need a second.
+        # `_read_tasks` needs its second read only for spares, because `tasks_per_backlog` covers the claim itself.
         per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
@@ -158,6 +159,7 @@ def _tasks_to_read(
     capacity: Capacity,
     with_spares: Capacity,
 ) -> list[tuple[Backlog, int]]:
+    """Returns each usable backlog with the number of its tasks to read."""
     by_tier_and_key: dict[int, dict[Key, Contender]] = defaultdict(dict)
     for backlog in usable:
         by_tier_and_key[backlog.group.tier][backlog.key] = contenders[backlog.key]
@@ -210,8 +212,8 @@ def _read_tasks(
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
     for backlog in first.backlogs:
-        if is_scarce(backlog.gate, capacity.remaining):  # Such a key's tasks must not wait for a slot as RUNNING.
-            capacity.limits.scarce_keys.add((queue_id, backlog.key))
+        if is_scarce(backlog.gate, capacity.remaining):
+            capacity.limits.scarce_keys.add((queue_id, backlog.key))  # Its tasks must not wait for a slot as RUNNING.
     if first.next_opens_at is not None:
         capacity.limits.has_blocked_keys = True
         if first.next_opens_at != backlogs.CLOSED:  # `CLOSED` means that no time is known.

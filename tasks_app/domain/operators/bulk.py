@@ -278,7 +278,7 @@ def results_of(
 
 
 def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
-    """A rejection is stored as the result of its task. If the database is unavailable, the run stops."""
+    """Runs batches until `is_over` or an outage of the database. A rejection is stored as the result of its task."""
     progress = get(operator, bulk_id)
     form_key = progress.operation.form_key
     if progress.operation.verb == BulkVerb.CANCEL:
@@ -338,6 +338,7 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, Sequence[_Item]]]:
 def _apply(
     part: BulkOperation, namespace_id: str, items: Sequence[_Item], actor: Actor, is_over: IsOver, *, is_final: bool
 ) -> tuple[dict[str, Result], Cancellations]:
+    """Runs one batch. `is_final` is False in a cancellation's first pass."""
     selection = {} if is_over() else {item.task_id: item.revision for item in items}
     # `get` has checked the operator's permission, so the action runs with full access to the namespace.
     report = bulk_actions.run(operator_of(namespace_id), _verb(part, actor, is_final), selection, is_over=is_over)
@@ -400,7 +401,7 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
 
 
 def run_step() -> bool:
-    """Returns whether there may be more to do at once."""
+    """Runs a step of the operation that has waited longest. Returns whether there may be more to do at once."""
     running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING).order_by("run_at")
     first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
     if first is None:

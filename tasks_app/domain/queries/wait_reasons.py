@@ -127,7 +127,7 @@ def explain(task_id: str) -> Waiting | None:
 
 
 def holds_on(task: Task) -> list[Waiting]:
-    """These count even if the task waits for something else first."""
+    """Returns the holds on the task's queue and fairness key, even if it waits for something else first."""
     now_us = database_now_us()
     holds = [_by_queue_hold(task, now_us)]
     gate = _key_gate_of(task)

@@ -64,7 +64,10 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Starts after the newest succeeded task that was deleted, because the table begins with weeks of failed tasks."""
+    """Finds the tasks that show retention to be behind.
+
+    It starts after the newest succeeded task that was deleted, because the table begins with weeks of failed tasks.
+    """
     return find_succeeded(tx, after or deleted_until(), cutoff, size)
 
 
@@ -187,7 +190,7 @@ def generated_key_days() -> int | None:
 
 
 def has_short_history(*setting_names: str) -> bool:
-    """Whether the operator has set any of these periods explicitly."""
+    """Whether the operator has set any of these periods explicitly. This is unrelated to the model `ShortHistory`."""
     return any(name in settings.ORBIT.given for name in setting_names)
 
 
@@ -235,6 +238,7 @@ def release_generated_keys(principal: Principal, keys: Sequence[str]) -> Release
         [record.task_id or "" for record in records], above=_floor_of_early_deletions(days)
     )
     released_records = [record for record in records if record.task_id in deleted_task_ids]
+    # A key that the caller chose keeps its record.
     generated_ids = sorted(record.pk for record in released_records if is_outbox_key(record.idempotency_key))
 
     def delete_records(tx: Tx) -> int:

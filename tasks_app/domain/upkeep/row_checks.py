@@ -1,6 +1,9 @@
 """Checks of `orbit_check` that read tasks, attempts, receipts, keys, sequences and events row by row.
 
-A *receipt* is here an idempotency record. A task's *place* is its row in its sequence.
+`walk` runs a query in chunks of a table, and fills its first two `%s` with each chunk's range of IDs.
+
+The check `receipts` reads idempotency records. A task's *place* is its row in its sequence, and `KEEPS_PLACE_SQL` tests
+whether it should have one.
 """
 
 from collections.abc import Iterator
@@ -77,8 +80,8 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 def leases() -> Iterator[Finding]:
     """Checks that a lease ends by `stop_by`, the time limit plus a grace period.
 
-    A task that `keeps_place` is exempt. It stays RUNNING for as long as its code runs, for example so that no task with
-    the same key starts beside it.
+    A task with `TaskRow.keeps_place`, which is not `KEEPS_PLACE_SQL`, is exempt. It stays RUNNING for as long as its
+    code runs, for example so that no task with the same key starts beside it.
     """
     rows = walk(
         f"SELECT {TASK_COLUMNS},"
@@ -125,8 +128,8 @@ def ownership() -> Iterator[Finding]:
 def debounce() -> Iterator[Finding]:
     """Checks that a task which a debounced call has replaced is canceled and never started.
 
-    The exception is an UNKNOWN task that the newer call has *passed*, by running in spite of it. That call's
-    `follows_id` names it.
+    A task that was UNKNOWN is exempt if the newer task has *passed* it, that is, has run in spite of it. The newer
+    task's `follows_id` then names the older one.
     """
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.superseded_by,"
@@ -199,8 +202,8 @@ def receipts() -> Iterator[Finding]:
 def lanes() -> Iterator[Finding]:
     """Checks that only the first waiting tasks of a resource key are claimable, one for each free permit.
 
-    The others are *blocked*. A claimable task without a permit is harmless, because the claim blocks it when it locks
-    the key. `k.held` counts the permits in use.
+    The others are *blocked*, in the lane HELD. The column `k.held`, in contrast, counts the permits in use. A claimable
+    task without a permit is only a note, not a fault, because the claim blocks it when it locks the key.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"

@@ -84,6 +84,7 @@ class Context:
         self._step_retry: RetryPolicy | None = None
         self._retry_on: tuple[type[BaseException], ...] | None = None
         self._coroutine_steps = CoroutineSteps()
+        # The functions that convert children's results, by handler and version.
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None
@@ -342,7 +343,7 @@ class Context:
         return default
 
     def _run(self, work: Work) -> Any:
-        """For an async handler, return a coroutine that does the work."""
+        """Do the work, or for an async handler return a coroutine that does it."""
         if not self._require_steps().in_coroutine:
             return drive(work, perform)
         return self._coroutine_steps.track(work)

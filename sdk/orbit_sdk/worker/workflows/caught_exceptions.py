@@ -2,10 +2,10 @@
 
 Suppose that the step "charge" raises, and the task catches that and runs "cancel order". If a later attempt ran
 "charge" again, the customer might pay for a canceled order. An exception is recorded only when the task continues,
-which shows that it was caught. If the task fails with it after all, it is released.
+which shows that it was caught. If the task fails with it after all, it is released. Later attempts get a *copy* of a
+recorded exception, which may lack some of its data.
 
-`outer_step` is the step whose function called this one. `errors` lists the exceptions only so that their frames can be
-freed after the attempt.
+A nested step's `outer_step` is the step whose function called it.
 """
 
 import re
@@ -101,6 +101,7 @@ class CaughtExceptions:
 
     @property
     def errors(self) -> list[Exception]:
+        """The exceptions, listed only so that their frames can be freed after the attempt."""
         return [raised.error for raised in (*self._raised, *self._failures_in_a_row)]
 
     @property
@@ -114,9 +115,9 @@ class CaughtExceptions:
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
         """Release the exceptions that led to `error`, which ends `outer_step` or the attempt, and return the commits.
 
-        Those are its causes, the exceptions being handled, and those of a retry loop that gave up. The last two stay if
-        the task has done other work since, which may rely on the failure. So does an incomplete copy, whose missing
-        data may have caused `error`.
+        Its causes are released. So are the exceptions being handled and those of a retry loop that gave up, unless the
+        task has since done other work, which may rely on the failure. A copy that `may_diverge` stays, because
+        its missing data may have caused `error`.
         """
         with self._lock:
             cause_ids = _chain(error, "__cause__")

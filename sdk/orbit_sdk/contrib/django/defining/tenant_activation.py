@@ -51,7 +51,7 @@ class _TenantContext:
 def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object = None) -> Iterator[None]:
     """Run the block with the tenant.
 
-    The middleware does not see the block's exceptions. If none activates the tenant, new tasks still get it.
+    The middleware does not see the block's exceptions. If no item activates the tenant, new tasks still get it.
     """
     if tenant is None or tenants.tenant_function(settings) is None:
         yield

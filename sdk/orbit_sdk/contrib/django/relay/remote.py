@@ -62,12 +62,12 @@ class RemoteOrbit(Orbit):
 
     def _answer_to_failed_request(self, error: OrbitError) -> Answer:
         code, message = describe(error)
-        if rows.is_too_old(code, message):
+        if rows.is_too_old(code, message):  # The server is outdated.
             return Answer.of_error(code, message)
         if error.outcome_unknown:
             return Answer(Status.UNANSWERED, code=code, message=message)
         retry_after_ms = error.retry_after_ms if isinstance(error, ApiError) else 0
-        if retry_after_ms is None:
+        if retry_after_ms is None:  # Orbit suggests no retry.
             self.rejection = error
         if isinstance(error, Unauthenticated | PermissionDenied):
             self.is_unreachable = True

@@ -4,6 +4,8 @@ After an interrupted attempt, a *lookup* (`settle`) reads the record to learn wh
 transaction first locks the record, so the attempts and lookups of one piece of work run one at a time. A stalled
 attempt could commit after a lookup has found no result, so the lookup leaves a fence. Fences are in the record itself,
 because under REPEATABLE READ only a locked row is certain to be current.
+
+`children.py` explains *published* child tasks, and `escapes.py` the writes that *escape* the transaction.
 """
 
 import hashlib
@@ -152,6 +154,7 @@ class _Completion:
 
     @contextmanager
     def _reporting_outages(self) -> Iterator[None]:
+        """Turn a temporary database error into RecordUnavailable, and explain a missing table."""
         try:
             with own_statements():
                 yield
@@ -176,7 +179,7 @@ class _Completion:
     def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:
         """Read the record, because only the commit's reply may have been lost."""
         try:
-            return self.read_or_fence(token - 1)
+            return self.read_or_fence(token - 1)  # This fences only the attempts before this one.
         except (RecordUnavailable, DatabaseError) as lookup_error:
             raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
 
@@ -252,5 +255,5 @@ def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _V
 
 
 def _quoted_names(connection: BaseDatabaseWrapper) -> tuple[str, str]:
-    """`key` is a reserved word."""
+    """Quote the table and its column `key`, which is a reserved word."""
     return connection.ops.quote_name(CompletionRecord._meta.db_table), connection.ops.quote_name("key")

@@ -104,7 +104,7 @@ class Upkeep(ABC):
 
     @abstractmethod
     def size(self) -> Size:
-        """Returns how much space Orbit uses in this database, without reading its tables."""
+        """Measures Orbit's tables without reading them."""
 
 
 class Channel(ABC):

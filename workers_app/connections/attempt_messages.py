@@ -1,7 +1,7 @@
 """Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
 
-A `finish` can also start the slot's `next` attempt. A release can undo a claim's start if the task never ran
-(`unsent`), but for a task that is not safe to repeat, only if the session accepts unsafe starts (`may_be_unsafe`).
+A `finish` can also start the slot's `next` attempt. A release marked `unsent` undoes a claim's start of an attempt that
+never ran. `rules/attempt_items.py` explains the items' fields.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from workers_app.database_clock import DatabaseClock
 
 AnyItem = TypeVar("AnyItem", bound=Item)
 
-# Above this count of early renewals, an attempt's answers are delayed.
+# An early renewal raises its attempt's count, and a timely one lowers it. Above this count, answers are delayed.
 EARLY_RENEWALS_MAX = 5
 RELEASE_RETRY_SECONDS = 0.5
 PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on time after this long.
@@ -137,8 +137,9 @@ class AttemptMessages:
                     del self._progress_writes[attempt_id]
 
     def _is_progress_due(self, item: RenewItem, attempt: OwnedAttempt, now_us: int) -> bool:
-        """Whether new progress justifies the renewal. Never while answers are delayed: the delay alone would make the
-        worker seem to have slowed down.
+        """Whether new progress justifies the renewal.
+
+        It never does while answers are delayed, because the delay alone would make the worker seem to have slowed down.
         """
         is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
         has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
@@ -147,8 +148,8 @@ class AttemptMessages:
     async def _delay_answer(self) -> None:
         """Slows down a worker that renews too often. It sends its next renewal only after this answer.
 
-        Only one answer at a time gets the longer delay, or they would use up the limit on unanswered messages. A lease
-        must outlast two delays, because a worker counts it from when it sent a renewal.
+        A flooding application waits longer, but for one answer at a time, or it would reach the limit on unanswered
+        messages. A lease must outlast two delays, because a worker counts it from when it sent a renewal.
         """
         is_longer = self.principal.application_id in self.load.flooding and not self._delayed_answers
         self._delayed_answers += 1

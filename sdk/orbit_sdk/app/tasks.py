@@ -187,7 +187,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
         return replace(builder.template(args, kwargs), payload=payload)
 
     def _outgoing(self, builder: CallBuilder, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outgoing:
-        """Like `_request`, but with an idempotency key, ready to send."""
+        """Like `_request`, but with an idempotency key."""
         payload = self.payload(args, kwargs)
         template = builder.template(args, kwargs)
         key, is_new = builder.key(args, kwargs, payload, for_outbox=self.app.config.outbox)
@@ -248,6 +248,7 @@ class Signature:
     immutable: bool = False
 
     def part(self, priority_of: PriorityOf = default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
+        """Return the signature as JSON. With `inherits_key`, the flow's fairness key replaces its own."""
         task = self.task
         # This submission is never sent. It only turns options that are functions into values.
         base, scope = SubmitTask(task.queue, task.name, None), sending.tenants().current_scope()

@@ -67,10 +67,10 @@ class Fingerprint:
         return any(server in stored.servers for server in servers)
 
     def added_to(self, stored: Self) -> Self:
-        # Merge the two, so that a failover today and a key rotation next month do not add up to a copy.
+        """Merge this into `stored`, so that a failover today and a later key rotation do not add up to a copy."""
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         merged = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
-        # Containers can mount one SQLite file at different paths, and must not keep overwriting each other's places.
+        # New places alone cause no update, because containers can mount one SQLite file at different paths.
         return stored if merged == stored else replace(merged, places=self.places)
 
 

@@ -71,7 +71,7 @@ class Parameters:
             signature.bind(*[None] * leading, *args, **dict.fromkeys(sorted(passed)))
 
     def by_name(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
-        """Arguments that fit no parameter are kept under the names of `*args` and `**kwargs`."""
+        """Map parameter names to arguments. Those that fit none go under the names of `*args` and `**kwargs`."""
         named = dict(zip(self.positional, args, strict=False))
         others = {name: value for name, value in kwargs.items() if name in named or name not in self.keywords}
         named |= {name: value for name, value in kwargs.items() if name not in others}
@@ -374,6 +374,7 @@ class _Source:
         )
 
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:
+        """Return None unless the call is plain."""
         unpacked = [_name(keyword.value) for keyword in call.keywords if keyword.arg is None]
         expected = [self._kwargs] if self._kwargs else []
         if not self._passes_args(call) or unpacked != expected:

@@ -46,10 +46,10 @@ SALT: Final = "orbit.admin.resolve"
 
 class Selection(NamedTuple):
     user: str
-    key: str
+    key: str  # the idempotency key
     waiting: dict[str, int]  # the revisions of the tasks that wait for an operator, by task ID
     automatic: dict[str, int]  # likewise for the tasks that Orbit is still asking workers about
-    left_out: int
+    left_out: int  # the tasks beyond FORM_TASKS_MAX
 
 
 class _Group(NamedTuple):

@@ -72,7 +72,7 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
 
 
 def eligible_queues(tx: Tx) -> QuerySet[Queue]:
-    """Returns the queues that should have parts."""
+    """Returns the queues that should have parts. A lone server needs none."""
     servers = _recently_seen_servers(tx).exclude(state=NodeState.STOPPED)
     has_other_server = Exists(servers.exclude(incarnation=this_process.incarnation))
     return Queue.objects.filter(_IS_UNLIMITED, has_other_server)

@@ -147,6 +147,8 @@ def _redirected(definition: PlanDefinition, handler: str, queue_id: str) -> Plan
 
 
 class Outdated(NamedTuple):
+    """A plan that a worker must refresh."""
+
     plan_id: str
     name: str
     version: int
@@ -183,6 +185,7 @@ def refresh(
 def _apply(
     tx: Tx, caller: Principal, actor: Actor, plan: Plan, before: PlanDefinition, options: Mapping[str, str]
 ) -> bool:
+    """Returns whether the definition changed. May set `plan.own_options`, which the caller saves."""
     stored = task_members(before)
     differing = [
         name for name in OPTIONS if json.loads(stored.get(name, "null")) != json.loads(options.get(name, "null"))

@@ -87,7 +87,7 @@ def of_keys(queue_id: str, keys: Sequence[str]) -> list[KeyReport]:
 class _Ranking:
     loads: Mapping[str, _Load]  # busiest first
     total: int
-    seconds: float
+    seconds: float  # how long counting took
     valid_until: float
 
 

@@ -101,7 +101,7 @@ def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
 
     def run(tx: Tx) -> None:
         namespace = Credential.objects.get(token_digest=token_digest(tokens[0])).namespace
-        # The row is read only for its lock, which serializes the nodes as in `set_up_project`.
+        # The lock serializes the nodes, as in `set_up_project`.
         Application.objects.select_for_update().get(pk=namespace.application_id)
         _keep_only(tx, namespace.pk, tokens, actor)
 

@@ -49,6 +49,7 @@ class Listener:
         return self._socket is not None
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
+        """Return whether a wake-up has arrived."""
         self.listen()
         if self._socket is None:
             stopping.wait(seconds)
@@ -62,6 +63,7 @@ class Listener:
         return False
 
     def clear(self) -> bool:
+        """Discard unread wake-ups, and return whether there were any."""
         if self._socket is None:
             return False
         self._socket.setblocking(False)

@@ -1,6 +1,7 @@
 """Defines Orbit's tables in the project's database.
 
-The outbox stores submissions, cancels and signals. The other tables are the bookkeeping of the project's workers.
+The outbox stores submissions and commands. The other tables are the workers' bookkeeping. In help texts, *the business*
+is the project's code, and `attempts` counts a relay's requests, not runs of the task.
 """
 
 from datetime import datetime
@@ -73,6 +74,7 @@ class OutboxEntry(models.Model):
     canceled_at: models.Field[datetime | None, datetime | None] = models.DateTimeField(
         null=True, blank=True, help_text="when it was canceled, if it was unsent then"
     )
+    # A bulk insert assigns IDs in lock order. This keeps the order of its debounced calls, of which the last one runs.
     position: models.BigIntegerField[int | None, int | None] = models.BigIntegerField(
         null=True, blank=True, help_text="its order among calls; NULL for the ID"
     )
@@ -114,12 +116,13 @@ class OutboxEntry(models.Model):
     @classmethod
     def from_db(cls, *args: Any, **kwargs: Any) -> Self:
         entry: Self = super().from_db(*args, **kwargs)
-        old_rows.convert_read_entry(entry.__dict__)
+        old_rows.convert_read_entry(entry.__dict__)  # Release 1.10.0 stored cancels in another form.
         return entry
 
     @property
     def has_ended_canceled(self) -> bool:
         """Whether it was canceled or superseded, and Orbit has no task for it and will get none."""
+        # After CANCEL_REFUSED, Orbit may have the task from another relay.
         was_canceled = self.canceled_at is not None and self.error_code != CANCEL_REFUSED
         return self.state == OutboxState.REFUSED and (was_canceled or self.superseded_by is not None)
 
@@ -183,6 +186,7 @@ class OutboxCommand(models.Model):
     error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
     error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
     created_at: Timestamp = models.DateTimeField(help_text="when it was requested")
+    # Unrelated to DEFERRED. Orbit has put this command off until the other commands of its transaction are sent.
     is_deferred: models.BooleanField[bool, bool] = models.BooleanField(
         default=False, db_default=False, help_text="it follows the rest of its transaction"
     )
@@ -210,6 +214,7 @@ class OutboxCommand(models.Model):
 class FeedPosition(models.Model):
     """The time from which a task's refused and canceled entries cause `on_failure` (`worker/failures.py`)."""
 
+    # An ISO 8601 time; the names predate 2.0. The primary key is a digest of the destination and the handler.
     cursor: Text = models.TextField()
 
     objects: models.Manager[FeedPosition] = models.Manager()
@@ -221,6 +226,7 @@ class JobLease(models.Model):
     job: Text = models.CharField(max_length=150, primary_key=True)
     holder: Text = models.CharField(max_length=300, help_text="HOSTNAME:PID:TOKEN; empty after a release")
     renewed_at: Timestamp = models.DateTimeField(help_text="by the database's clock")
+    # A standby is an instance that waits to take over the job.
     wanted_at: models.Field[datetime | None, datetime | None] = models.DateTimeField(
         null=True, help_text="when a standby last announced itself"
     )

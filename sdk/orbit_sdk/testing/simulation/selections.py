@@ -42,7 +42,6 @@ class UnknownTasks:
         }
 
     def reconcile(self, document: Json) -> Json:
-        # A server returns the tasks that it had no time for in `remaining`.
         if not 1 <= len(document["reason"]) <= REASON_LENGTH_MAX:
             rule = f"must be 1 to {REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
@@ -55,7 +54,7 @@ class UnknownTasks:
                 skipped.append({"task_id": task_id, "code": refusal.error["code"], "message": str(refusal)})
             else:
                 resolved.append(task_id)
-        return {"resolved": resolved, "skipped": skipped, "remaining": []}
+        return {"resolved": resolved, "skipped": skipped, "remaining": []}  # Only a real server runs out of time.
 
     def _resolve(self, task: TaskRow, revision: str, decision: str, reason: str) -> None:
         key = ("tasks.reconcile", f"{task.task_id} {revision}")

@@ -31,6 +31,8 @@ _Job = Callable[[], None] | None  # None ends the thread that gets it.
 
 
 class ProcessPools:
+    """A pool for each handler version in `options`, such as Celery's, and one for all other handlers."""
+
     def __init__(
         self,
         options: Mapping[str, PoolOptions],
@@ -242,7 +244,7 @@ class CoroutineLoop:
             self._loop.call_soon_threadsafe(self._cancel, key)
 
     def blocked_seconds(self, now: float) -> float:
-        """Call it regularly, because it sends the probes."""
+        """Return the age of the unanswered probe, or else send one. Call it regularly."""
         probed_at = self._probed_at  # Read once, because the loop's thread resets it.
         if probed_at is not None:
             return now - probed_at

@@ -25,7 +25,7 @@ class Slots:
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
         self.max_starts = max_starts
-        self.started = 0
+        self.started = 0  # in total
         self.concurrency = concurrency
         self.policy = Policy.AGED
         self.starting = 0

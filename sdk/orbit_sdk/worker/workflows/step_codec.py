@@ -23,7 +23,7 @@ from orbit_sdk.worker.workflows.publishing import ChildOutcome
 WaitKind = Literal["SLEEP", "SIGNAL"]  # what a recorded deadline belongs to; Orbit stores it beside the record
 
 LAST_TRY: Final = "last"  # The value recorded for a step's failed try if the step is not tried again.
-# Releases before 2.0 wrote the two offsets.
+# Before 2.0, deadlines ended in -00:00 or -00:01.
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
 _PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
 _GATHER_NAME: Final = re.compile(r"gather (?P<number>\d+)(?P<children> of \w{16})?(?P<scope>| in step \w{16})")
@@ -71,6 +71,7 @@ def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[s
 
 
 def encode_timeout(scope: str | None) -> dict[str, str] | None:
+    """Record that a wait for signals has timed out. `scope` is the enclosing step, if any."""
     return None if scope is None else {"timed_out_in": scope}
 
 
@@ -96,6 +97,7 @@ def decode_exception(value: Mapping[str, Any]) -> ExceptionRecord:
 
 
 def is_wait_record(value: object) -> bool:
+    """Whether the value is a deadline or a gather."""
     if _has_members(value, "until"):
         return _DEADLINE.fullmatch(str(value["until"])) is not None
     return is_gather(value)
@@ -146,6 +148,7 @@ def number_of_gather(name: str, scope: str | None) -> int | None:
 
 
 def is_default_gather_name(name: str, scope: str | None) -> bool:
+    """Whether `name` comes from `gather_name` or `branch_gather_name` with this scope."""
     match = _GATHER_NAME.fullmatch(name)
     return match is not None and match["scope"] == _in_scope(scope)
 
@@ -159,7 +162,7 @@ def outcomes_name(gather: str) -> str:
 
 
 def branch_child_name(key: str) -> str:
-    # Only the end of the key is used, which a replay shares with its original.
+    # A replay shares only the end of the child's idempotency key with its original.
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 
 

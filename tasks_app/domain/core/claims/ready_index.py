@@ -135,6 +135,7 @@ def rows_query(
 def _starts_by_queue(
     seeks: Sequence[Seek], bookmarks: index_bookmarks.IndexBookmarks | None
 ) -> list[list[tuple[Any, ...]]]:
+    """Returns where each read begins: a seek, plus any bookmark's tier and time."""
     starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
     for seek in seeks:
         if bookmarks is None:

@@ -47,7 +47,7 @@ class _Rows(NamedTuple):
 
 
 def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
-    """Also cancels the debounced tasks that they replace."""
+    """Inserts the tasks, and cancels the debounced ones that they replace."""
     all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
     ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
     principal = snapshot.principal
@@ -151,6 +151,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
     ]
     if tags:
         statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
+    # A periodic job erases a sensitive payload once nothing needs it.
     erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
     if erasures:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
@@ -242,7 +243,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str,
         "yields": 0,
         "yieldable": True,
         "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
-        "retry_on_request": is_on_request or None,
+        "retry_on_request": is_on_request or None,  # `retries.mode_of` recombines the two.
         "max_attempts": retry.max_attempts,
         "multiplier": retry.multiplier,
         "initial_backoff_ms": retry.initial_backoff_ms,

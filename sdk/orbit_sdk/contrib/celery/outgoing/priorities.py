@@ -28,7 +28,7 @@ _UNCLEAR = (
 
 
 def orbit_level(app: Celery, priority: int | str) -> int:
-    """`priority` is 0 if the call has none. Raises ConfigError."""
+    """Convert `priority`, which is 0 if the call has none. Raises ConfigError."""
     try:
         level = max(0, min(int(priority), AGED_PRIORITY_MAX))
     except TypeError, ValueError:

@@ -69,7 +69,7 @@ class Controller(CeleryWorker):
         self._template: Template | None = None
         self._is_ready = False
         self._announced: Shutdown | None = None  # the last one for which `worker_shutting_down` was sent
-        all_tasks(app)
+        all_tasks(app)  # This imports their modules.
         internals.adopt_shared_tasks(app)
         internals.leave_connections_to_orbit()
         super().__init__(app, **{**options, "use_eventloop": False})

@@ -52,7 +52,7 @@ def check_settings(backend: SendsToOrbit) -> Iterator[CheckMessage]:
 
 def check_client(backend: SendsToOrbit) -> Iterator[CheckMessage]:
     try:
-        node_options(backend.options)  # It is called only to validate NODE.
+        node_options(backend.options)  # This only validates NODE.
     except ConfigError:
         if apps.is_installed(APP):  # The app's own check reports an invalid NODE as E020.
             return

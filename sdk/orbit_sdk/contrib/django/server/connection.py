@@ -44,7 +44,7 @@ def development_credentials() -> Path:
 
 
 def shared_outbox_marker() -> Path:
-    """The file exists once another server is known to use the outbox."""
+    """The file exists once a deployment's server is known to use the outbox."""
     return development_folder() / "shared-outbox"
 
 

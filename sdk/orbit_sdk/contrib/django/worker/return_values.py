@@ -73,7 +73,7 @@ def storable(types: CallTypes, value: Any) -> Any:
     # not wrapped, so it needs a mark, or they would get a plain number.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
-    # The report is built only to find out whether the value can be sent.
+    # The report only shows whether the value can be sent.
     report = report_of_result(converted)
     if report.code is not None:
         raise Fail(report.code, report.message)

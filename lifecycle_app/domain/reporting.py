@@ -113,6 +113,7 @@ def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, Opera
 
 
 def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
+    """Returns the ids that an adoption cannot use, because other intents have them."""
     reported_ids = []
     for entry in report.tasks:
         if entry.operation_id and entry.gid not in intents and ids.is_id(entry.operation_id):

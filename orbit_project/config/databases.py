@@ -121,7 +121,7 @@ def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
             "fallback_application_name": "orbit",
             "connect_timeout": CONNECT_SECONDS,
             "read_timeout": time_limits.RESPONSE_TIMEOUT_SECONDS,
-            # With the next three, the kernel probes an idle connection, and drops it if the server stays silent.
+            # The kernel probes an idle connection, and drops it if the server stays silent.
             "keepalives_idle": time_limits.PEER_SILENCE_SECONDS // 2,
             "keepalives_interval": 1,
             "tcp_user_timeout": time_limits.PEER_SILENCE_SECONDS * 1000,

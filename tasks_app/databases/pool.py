@@ -148,7 +148,7 @@ class ConnectionPool:
                 self._grant(self._renewal_loan)
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
-            free = self.size - 1 - self._held.total()
+            free = self.size - 1 - self._held.total()  # One is the renewal connection.
             if not may_take(self._held[loan.key], free):
                 return
             self._held[loan.key] += 1

@@ -211,7 +211,7 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # If the task's event arrives before the timer, `reason` is the task's new state instead of LEASE_LOST.
+            # An expired lease has another `reason` if the task's event arrives before `tick` notices the expiry.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.

@@ -45,7 +45,7 @@ def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str
 def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop: InLoop) -> Response | None:
     """Sends a response of unknown length while it is produced, because a proxy would not wait for a long export.
 
-    It then returns None, and the caller must end the stream.
+    If it streams, it returns None, and the caller must end the stream.
     """
     with _call_application(application, exchange, wait=None) as (response, chunks):
         has_length = any(name.lower() == "content-length" for name, _ in response.headers)

@@ -48,7 +48,7 @@ class Page:
 
 
 class Subscription:
-    """Create it and call `advance` in a thread."""
+    """The constructor and `advance` query the database, so call them in a thread."""
 
     def __init__(self, token: str, query_string: str) -> None:
         self.principal = authenticate(token)

@@ -247,9 +247,9 @@ def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: Batc
 
 
 class Definition(NamedTuple):
-    """Tells a change of a task's definition from a different call.
+    """The facts needed to recognize a repeated call after its task's definition has changed.
 
-    `overridden` names the options that the call has set itself. `other_forms` returns earlier releases' forms of it.
+    `overridden` names the options that the call has set itself. `other_forms` returns the call's earlier forms.
     """
 
     aliases: Sequence[str] = ()

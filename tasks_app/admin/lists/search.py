@@ -1,4 +1,4 @@
-"""Searches admin lists. Each search mode returns a `Match`, which `_advise` copies into the list's `Scan`.
+"""Searches admin lists. Each search mode returns a `Match`, whose fields feed the list's `Scan` (see `paging.py`).
 
 If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise it is *broad*, and
 the list scans. Either way, no match is dropped. A match's `candidates` supply likely keys in place of that scan.
@@ -77,7 +77,7 @@ class SearchMixin:
         if not matches:
             scan.is_indexed = True  # An empty result needs no scan.
             return queryset.none(), False
-        # The combined scan may not reach old rows, so each mode that can reach them is also kept by itself.
+        # The combined scan may stop before old rows, so the page also runs each mode with a shortcut separately.
         for name, match in matches.items():
             if len(matches) > 1 and match.has_shortcut:
                 alone = replace(scan, search_mode=name, shortcuts=[])
@@ -138,6 +138,7 @@ def _any_of(matches: Sequence[Match]) -> Match:
 
 
 def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Records in `scan` how to find the matching rows, and returns them."""
     if match.is_indexed:
         # The match lists its primary keys. That beats the index range or candidates that a filter has set.
         scan.is_indexed, scan.narrowed, scan.candidates = True, None, None

@@ -26,6 +26,7 @@ TAG: Final = "events"
 
 class _Events(Endpoint):
     def serialize(self, event: Event, since: int = 0, complete_from: int = 0) -> Document:
+        # `since` and `complete_from` go into the cursor; see orbit_project/serving/subscriptions/.
         place = event.event_id if event.position is None else Place(event.position, since)
         return event_document(event, feed_cursor(self.principal, place, complete_from))
 
@@ -99,7 +100,7 @@ class Feed(_Events):
         return response
 
     def _start(self) -> Start:
-        """After a wait, continues where it was. Evaluating `after=now` again would skip the event that woke it."""
+        """Resumes at a long poll's position. Evaluating `after=now` again would skip the event that woke it."""
         wait_state = long_polling.earlier_wait(self.http)
         if "position" in wait_state:
             return Start(Place(wait_state["position"], wait_state["since"]), wait_state["complete_from"])

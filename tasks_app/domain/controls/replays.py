@@ -162,9 +162,10 @@ def replay_together(
     actor: Actor | None,
     operation: Operation,
 ) -> dict[str, Receipt | OrbitError]:
-    """Replays tasks that match `IS_ORDINARY` in one transaction. Returns the results of the first ones, or of none.
+    """Replays tasks that match `IS_ORDINARY` in one transaction.
 
-    Raises Unavailable if the replays may or may not exist.
+    It may stop early, and replays none if any task is unsuitable. Raises Unavailable if the replays may or may not
+    exist.
     """
     found = with_ids(Task, list(revisions)).filter(IS_ORDINARY).select_related("handler", "resource")
     sources = {source.task_id: source for source in found if source.namespace_id == principal.namespace_id}
@@ -364,6 +365,7 @@ def was_undone(task: Task) -> bool:
 
 
 def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
+    """Makes the replay a child of its original's parent, if that is unfinished."""
     for parent in _lock_with_parent(tx, source_id).values():
         if parent.task_id != source_id and parent.state not in FINAL_STATES:
             Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)

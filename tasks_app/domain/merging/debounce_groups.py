@@ -1,13 +1,14 @@
 """Tracks debounced submits, so that only the last task of each debounce group runs.
 
-A group's submits have the same queue, handler and debounce key. It is over once its newest task has started or ended.
-The next group's tasks *follow* one that has started: claims wait for its end. That includes an ended task with `losses`
+A group's submits have the same queue, handler and debounce key. The group is *open* until its newest task starts or
+ends. The next group's tasks *follow* a started task: claims wait for its end. That includes an ended task with `losses`
 (expired leases), whose worker may still be running it.
 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task.
 
-Calls from an outbox can arrive out of order, so each has a *position*. A late call is replaced by the waiting task.
+Calls from an outbox can arrive out of order, so each has its *position* there. The waiting task replaces a *late* call,
+which was written before it.
 """
 
 import hashlib
@@ -51,14 +52,16 @@ class _Replacement(NamedTuple):
 
 
 class DebounceGroups:
+    """One transaction's groups. Pass each new task to `add`, then write with `store` and `cancel_replaced`."""
+
     def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
         self.replaced: dict[str, _Replacement] = {}
         self.merging_calls: list[MergingCall] = []
         self.follows: dict[str, str | None] = {}  # by new task: the task that it follows
         self._tasks = tasks
-        self._last_started: dict[str, str | None] = {}
+        self._last_started: dict[str, str | None] = {}  # by group: the task to follow
         self._stored: set[str] = set()
-        self._open: dict[str, OpenGroup] = {}  # the groups whose newest task can still be replaced
+        self._open: dict[str, OpenGroup] = {}
         self._changed: dict[str, GroupRow] = {}
         self._positions: dict[str, Position | None] = {}
         for row in locked:
@@ -127,6 +130,7 @@ class DebounceGroups:
 
 def _to_follow_after(newest: TaskRow) -> str | None:
     """Returns the task that the key's next task must follow, if any."""
+    # A restore can make a task UNKNOWN without an attempt.
     if not newest.attempts and newest.state is not TaskState.UNKNOWN:
         return newest.follows_id
     may_still_run = newest.state in UNFINISHED or newest.losses > 0

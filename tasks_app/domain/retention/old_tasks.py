@@ -3,7 +3,7 @@
 A tree of tasks stays usable while parts of it are deleted (docs/internals/decisions/history.md). A project knows a tree
 by its top's ID, so the top stays while any descendant is live. The tasks below it are deleted as usual. Their outcomes
 are added to their parents' counts, and their descendants are *linked* to the nearest remaining ancestor, so that a
-cancel still finds them. A job that continues forever therefore keeps only its top.
+cancel still finds them. An endless chain of tasks therefore does not pile up.
 """
 
 from collections import Counter, defaultdict
@@ -76,9 +76,10 @@ def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> se
 
 
 def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
-    """Keeping an original keeps its completion record, which the replay of an atomic task may need.
+    """Returns the originals whose replay still exists.
 
-    A project deletes only the records that are older than Orbit's oldest task.
+    An atomic replay may need its original's completion record, and a project deletes the records that are older than
+    Orbit's oldest task.
     """
     replay_ids = [task.replayed_as for task in tasks if task.replayed_as is not None]
     if not replay_ids:
@@ -96,7 +97,7 @@ def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
-    """One statement deletes all attempts of a batch, so their number is limited."""
+    """Returns the first tasks whose attempts one statement can delete."""
     task_ids: list[str] = []
     attempts = 0
     for task in tasks:
@@ -108,7 +109,7 @@ def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
 
 
 def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
-    """An unfinished parent, or a parent's replay, may read its children's results again."""
+    """Leaves out the children whose results an unfinished parent, or a parent's replay, may read again."""
     parents = dict(Child.objects.filter(child_id__in=task_ids).values_list("child_id", "parent_id"))
     with_parent_ids = [(task_id, parents.get(task_id)) for task_id in task_ids]
     without_unfinished_parent = kind.of_ended_tasks(with_parent_ids, as_of=now_us)
@@ -204,7 +205,7 @@ def tops_of_live_trees(tx: Tx, task_ids: Collection[str], is_live: str, params: 
     top_by_task = {task_id: task_id for task_id in with_links - ancestors_of(tx, with_links).keys()}
     matters = f"{is_live} OR t.replayed_as IS NOT NULL OR {_HAS_LINKS}"  # This leaves out the expired leaves.
     live_tops: set[str] = set()
-    while top_by_task:
+    while top_by_task:  # Each pass descends one level, and includes its replays.
         rows = tasks_below(tx, top_by_task, "t.task_id, t.replayed_as", where=matters, params=params)
         generation = {task_id: top_by_task[upper_id] for upper_id, _, task_id, _ in rows}
         replayed = [task_id for _, _, task_id, replayed_as in rows if replayed_as is not None]

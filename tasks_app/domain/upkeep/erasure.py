@@ -28,6 +28,7 @@ BATCH: Final = 50
 
 
 def erase_due() -> bool:
+    """Checks one batch, and returns whether more may be due."""
     due = list(Erasure.objects.filter(due_at__lte=database_now_us()).order_by("due_at")[:BATCH])
     for erasure in due:
         run_transaction(partial(_check, erasure=erasure))
@@ -35,7 +36,7 @@ def erase_due() -> bool:
 
 
 def _check(tx: Tx, erasure: Erasure) -> None:
-    """Reads the task without a lock, because a claim would skip a locked task."""
+    """Erases the task or postpones its erasure. It reads without a lock, because claims skip locked tasks."""
     task = _find(erasure.task_id)
     erasure_row = Erasure.objects.filter(pk=erasure.task_id)
     if task is None or task.erased_at is not None:

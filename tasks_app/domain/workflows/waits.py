@@ -139,14 +139,14 @@ def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
 
 
 def current(row: TaskRow) -> models.Wait | None:
-    """The task must be locked. A retry or a snooze, in the lane BACK_OFF, is not a wait."""
+    """Returns a locked task's wait. A retry or a snooze, in the lane BACK_OFF, is not one."""
     if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
         return None
     return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()
 
 
 def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:
-    """Returns the newest unfinished child whose ID is at most `up_to`.
+    """Returns the newest unfinished child whose ID is at most `up_to`. "~" sorts after every ID.
 
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
     next search can start here. The replay of a child has a newer ID, and becomes the watched child.

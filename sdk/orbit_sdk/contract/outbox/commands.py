@@ -1,6 +1,6 @@
 """Delivers the commands: those with one reference in order, after the task's entry. Each is idempotent.
 
-A group is identified by its commands' `next_attempt_at`. A request takes one *page* of due commands. A large group must
+The commands of a group share their `next_attempt_at`. A request takes one *page* of due commands. A large group must
 not delay a later cancel or signal, so if the first page is full, a page of later groups goes first.
 
 The *cut group* is the one that continues beyond the page. Canceling one of its tasks could let another start before a

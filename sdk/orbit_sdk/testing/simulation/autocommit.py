@@ -67,8 +67,8 @@ class _Savepoints(list[str | None]):
         if is_in_block_of_task:
             return execute(sql, *arguments)
         self.forget_error()
-        # Other engines undo just the failed statement anyway. Releasing our savepoint would also release one that the
-        # statement has created.
+        # Only PostgreSQL undoes more than the failed statement. Savepoint statements are exempt, because releasing our
+        # savepoint would release theirs too.
         if self._connection.vendor != "postgresql" or str(sql).lstrip().upper().startswith(_SAVEPOINT_STATEMENTS):
             return execute(sql, *arguments)
         name = self._create()

@@ -40,7 +40,7 @@ MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks
 _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
-_failed_at: dict[str, float] = {}
+_failed_at: dict[str, float] = {}  # by alias, like the next two
 _write_refused_at: dict[str, float] = {}
 _empty_pools: dict[str, Any] = {}
 
@@ -104,9 +104,9 @@ def project_statements() -> AbstractContextManager[object]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Keep the block's statements from using up the check before the task's first query.
+    """Do not count the block's statements as the task's first query.
 
-    The session can die between the two.
+    That query then still gets its check, because the session can die after the block.
     """
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
@@ -163,9 +163,8 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # After a task, the session is checked before the next statement. If that is an own statement, it is checked
-        # again before the next task's first query, which sets `has_served_task`.
-        self._is_check_due = False
+        self._is_check_due = False  # True after a task: the next statement, even an own one, gets a check.
+        # False until the current task's first query, which gets a check even if an own statement has had one.
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0
@@ -322,6 +321,7 @@ class Guard:
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
     def _is_still_read_only(self, session: Any) -> bool:
+        """Check a new session, but only if the database has recently refused a write."""
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
             return False
         with self._limited(session):
@@ -358,7 +358,7 @@ class Guard:
     # -- Old sessions
 
     def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
-        """This replaces `ensure_connection`, which precedes each use of the session."""
+        """Wrap `ensure_connection`, which precedes each use of the session."""
         if not _is_own.get():
             self.is_used_by_project = True
         if earlier_wrapper is not None:
@@ -367,7 +367,7 @@ class Guard:
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        """Django calls this before each cursor."""
+        """Check the session if that is due. Django calls this before each cursor."""
         session = self._connection.connection
         is_due = self._is_check_due
         self._is_check_due = False
@@ -396,7 +396,7 @@ class Guard:
         return not (is_read_only and must_write)
 
     def _mark_useless(self, session: Any) -> None:
-        """This also drains the pool, whose other sessions may have failed too."""
+        """Mark the session for closing, and drain its pool, whose other sessions may have failed too."""
         _failed_at[self._connection.alias] = time.monotonic()
         if session is not self._useless_session:
             self._useless_session = session

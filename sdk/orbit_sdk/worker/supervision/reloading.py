@@ -20,7 +20,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     """Run `command` until a signal, restarting it after a change or a kill. Return its last exit code.
 
     If it exits by itself, the code probably has an error, so this waits for the next change. With `is_service`, it
-    returns instead, so that a process manager can restart it, unless somebody has been editing.
+    returns instead, so that a process manager can restart it, unless a file has changed since this call began.
     """
     exit_code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
@@ -45,7 +45,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
 def stop_with_reloader() -> None:
     """Make a child of `run_reloading` drain once its parent is gone. It starts a thread, so call it after any fork.
 
-    The child has a session of its own, so it would otherwise outlive a killed parent, and run tasks with old code.
+    The child has its own POSIX session, so it would otherwise outlive a killed parent, and run tasks with old code.
     """
     # This process's own children must not inherit the variable, because they have another parent.
     pid = os.environ.pop(_RELOADER_PID, None)
@@ -65,8 +65,8 @@ def _wait(
     has_changed = is_draining = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)
-        # After a request to stop, the files are not scanned, because that can be slow. The child may have received the
-        # same signal directly, and would take a late signal from this process for a second request.
+        # After a stop signal, a slow scan of the files would delay passing it on. If the sender has signaled the child
+        # too, the child would take the late copy for a second request.
         has_changed = has_changed or (not signals and fingerprint(folder) != fingerprint_at_start)
         exit_code = child.poll()
         should_end = has_changed or bool(signals)

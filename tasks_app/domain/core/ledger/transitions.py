@@ -77,13 +77,13 @@ class Ledger:
         self._reset()
 
     def _reset(self) -> None:
-        """Empties the collections that every flush writes. Most of those in `__init__` wait for the last flush."""
+        """Empties what every flush writes. Only the last flush writes `counters`, `keys`, `holds` and `_freed`."""
         self._updates: dict[str, TaskUpdate] = {}
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
         self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
-        self._begun: dict[str | None, Sequence[Any]] = {}
+        self._begun: dict[str | None, Sequence[Any]] = {}  # new attempts
         self._resources = resource_keys.Changes()
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
@@ -218,7 +218,9 @@ class Ledger:
         return bool(self._resources or self.sequences) or self._adds_work()
 
     def flush(self, *, is_last: bool = True) -> None:
-        """The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
+        """Writes the collected changes.
+
+        Counters and fairness keys come last in the lock order, so they wait for the transaction's last flush.
 
         Raises StaleGuard, RunningLimit, NoPermit, QueueFull, ApplicationFull or Restart.
         """
@@ -293,6 +295,7 @@ class Ledger:
         counters.check(row_counts[len(row_counts) - len(counters.statements) :])
 
     def _check_guards(self, row_counts: list[int]) -> None:
+        # `flush` puts the guarded update first.
         if self._updates and row_counts[0] != len(self._updates):
             raise StaleGuard(f"the guarded update matched {row_counts[0]} rows, {len(self._updates)} were locked")
 
@@ -348,7 +351,7 @@ class Ledger:
             self._erase_if_sensitive(task)
 
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
-        """Merges a task's changes. The UPDATE guards the first, and this method checks the later ones."""
+        """Merges a task's changes into one update, whose guard covers only the first. Later ones are checked here."""
         update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
         expected_state = update.columns.get("state", update.state)
         expected_token = update.columns.get("fencing_token", update.fencing_token)

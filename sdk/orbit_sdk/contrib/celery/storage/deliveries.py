@@ -102,7 +102,7 @@ def link(delivery: Delivery, task_id: str) -> bool:
 
 
 def purge(locked: list[Delivery]) -> list[Delivery]:
-    """Return the deliveries that were still queued."""
+    """Mark the deliveries that are still queued as purged, and return them."""
     return _update_allowed(Transition.PURGE, locked, stages.purged_mark(time.time()))
 
 
@@ -205,7 +205,7 @@ def conclusion_of(delivery: Delivery) -> Conclusion:
 
 
 def attempt_that_retried(delivery: Delivery) -> int | None:
-    """Workers before 1.8.0 do not store this number."""
+    """Return the attempt that sent the stored retry. Workers before 1.8.0 omit it."""
     number: int | None = json.loads(delivery.retry or "{}").get(_SENT_BY)
     return number
 

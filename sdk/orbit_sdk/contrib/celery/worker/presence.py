@@ -82,9 +82,10 @@ class Presence:
             _log.warning("control.ping() does not list this worker yet: %s", error)
 
     def _record(self) -> None:
-        """On SQLite, heartbeats go to a file, because a write can make the project's own transactions fail.
+        """Store the worker's description and a heartbeat.
 
-        Readers skip a row with an old `seen_at`, so it gets a future one.
+        On SQLite, heartbeats go to a file, because a write can make the project's own transactions fail. The row then
+        gets a future `seen_at`, or readers would skip it.
         """
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
             self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}
@@ -172,7 +173,7 @@ def review_hooks() -> dict[str, tuple[float, int]]:
             if now >= watch.started_at + watch.limit_seconds:
                 message = "Task %s has passed its time limit (%gs) in a hook, which keeps running in process %d."
                 _log.error(message, watch.label, watch.limit_seconds, watch.pid)
-                watch.limit_seconds = math.inf
+                watch.limit_seconds = math.inf  # Log it only once.
     return slow
 
 

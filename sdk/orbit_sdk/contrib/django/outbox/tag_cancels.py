@@ -3,8 +3,8 @@
 The *targets* are the tasks and unsent entries that have the tag now, so later calls are unaffected. A task is named by
 its task ID, and an unsent entry by its reference. Orbit looks up a task by either.
 
-The follow-up tasks of canceled tasks are *spared*: they inherit the tag, so a repeated cancel would reach them. Only
-the key of its outbox entry shows that a task is a follow-up, and of which cause.
+A canceled task's follow-ups must still run. They inherit its tag, so a repeated cancel must *spare* them. Only the key
+of its outbox entry shows that a task is a follow-up, and of which cause.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -32,7 +32,7 @@ from orbit_sdk.tasks.reading import CANCELABLE, TagSearch, TaskReader
 
 _ENTRIES_PER_TASK = 100  # Reading a task costs about as much as reading this many entries.
 
-FIRST_ROWS = 50
+FIRST_ROWS = 50  # Each later read of `UnsentEntries` is GROWTH times as large.
 GROWTH = 4
 IDS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
 
@@ -77,6 +77,7 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
 
 
 def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, controls.EntryState]]:
+    """Return the keys of the cancelable unsent entries, and their states by reference."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & (Q(canceled_at=None) | Q(error_code=CANCEL_REFUSED))
     rows = sorted(tagged_entries.columns(CURRENT, is_cancelable, "pk", "key", "state"))
@@ -161,8 +162,8 @@ def _caused_by_cancels(
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
     """Return whether a follow-up's cause, given by task ID or reference, has the tag and was canceled or asked to stop.
 
-    A refused entry counts too. This cancel will reach it and cause no second follow-up, so the one that its refusal has
-    caused must still run.
+    A refused entry counts too. Its refusal has caused a follow-up, which must run because canceling the entry will not
+    cause another.
     """
     task = _find(reader, task_id)
     if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):

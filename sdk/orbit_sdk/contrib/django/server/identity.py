@@ -4,7 +4,7 @@ A second database would fire every schedule again, and would not know the tasks 
 restored backups can repeat work, so they are refused too. The project *adopts* the first database that it meets, in a
 `NodeDatabase` row. `ProjectGuard` makes the corresponding check of the project's own database.
 
-A starting server gets `last_sent` and `outbox`, reports what it finds in its database, and waits for `admit`.
+A starting server compares `last_sent()` and `outbox()` with its database, and `admit()` judges its findings.
 """
 
 import logging

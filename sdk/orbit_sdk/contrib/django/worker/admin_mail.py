@@ -209,7 +209,7 @@ class UnknownTasks:
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
         self._mail = mail
-        # Pairs of a task id and its attempts.
+        # Pairs of a task id and its attempts. `_seen` has all those of the last check.
         self._seen: set[tuple[str, int]] = set()
         self._logged: set[tuple[str, int]] = set()
 

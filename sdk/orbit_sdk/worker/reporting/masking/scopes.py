@@ -1,7 +1,7 @@
 """Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry.
 
-The hooks find a block's `Mask` in `attempt_scope`. An exception is usually logged after it has left the block, so the
-mask is also attached to it.
+Hooks in logging and Sentry find a block's `Mask` in `attempt_scope`. An exception is usually logged after it has left
+the block, so the mask is also attached to it.
 """
 
 from collections.abc import Iterator

@@ -72,7 +72,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         """
         self.scope, self.base_send = scope, send
         message = await receive()  # websocket.connect
-        by_socket = None
+        by_socket = None  # why the server's side closed, if it did
         try:
             await self.connect()
             if self._connection is None:

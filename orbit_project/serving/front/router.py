@@ -2,6 +2,8 @@
 
 API requests and handshakes first have their caller identified, and pass the throttle. If the view asks to wait, the
 request is held as a long poll and then *rerun*. During a drain, the API stays open, because running tasks may need it.
+
+A `key` identifies the caller: its application's ID, or its address if it is anonymous.
 """
 
 import asyncio
@@ -122,7 +124,7 @@ class HttpFront:
                 exchange.on_gone(cancel)
 
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
-        """A disconnect cancels a waiting request, but not a running one."""
+        """Runs Django in the pool. A disconnect cancels a waiting request, but not a running one."""
         loop = asyncio.get_running_loop()
 
         def in_loop(work: Callable[[], None]) -> None:
@@ -149,7 +151,7 @@ class HttpFront:
             exchange.fail(error)
             return
         response = future.result()
-        if response is None:
+        if response is None:  # It was streamed.
             exchange.end_stream()
             return
         header = response.pop_header(long_polling.HEADER)
@@ -167,7 +169,7 @@ class HttpFront:
                 is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
-                if is_final is None:
+                if is_final is None:  # The request could not be held.
                     break
                 response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
                 header = response.pop_header(long_polling.HEADER)
@@ -205,7 +207,7 @@ class HttpFront:
         self._respond_later(exchange, key, busy)
 
     def _respond_later(self, exchange: OrbitRequest, key: str, response: Response) -> None:
-        """A flooding caller retries as soon as it is rejected, so immediate rejections would monopolize the loop."""
+        """Delays a rejection, because a flooding caller would retry at once and monopolize the loop."""
         if exchange.server.is_draining:
             exchange.respond(response)
             return

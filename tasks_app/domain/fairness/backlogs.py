@@ -2,7 +2,7 @@
 
 Under the queue's lock, each transaction sees the tasks of all earlier ones. Limits are therefore exact, and a row is
 never deleted while its group has a claimable task. A row that a crash has left stale is corrected by the next submit
-for its key, or by maintenance.
+for its key, or by `upkeep/fairness_keys.py`.
 
 Budgets are stored in `orbit_fairness_key`, where a key without settings gets a row that expires when its bucket is
 full. One start counts as `per_us` units in a `StartBudget`, and as `TOKENS_PER_START` units in the column `tokens`.
@@ -305,7 +305,7 @@ def _token_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget])
         expiry = full_at(budget, budget.level_at)
         rows.append((queue_id, key, default_weight, is_paused, tokens, budget.level_at, expiry))
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
-    # A row with settings keeps its NULL, and a row must not expire before its hold ends. The hold is checked in SQL,
+    # A row with settings never expires (NULL), and no row expires before its hold ends. The hold is checked in SQL,
     # because it may have been committed after this transaction read the row.
     expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
     changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": expires_at}

@@ -74,7 +74,7 @@ def record(tx: Tx, namespace_id: str, calls: Sequence[MergingCall]) -> None:
     rows = [
         (ids.new_id(tx.now_us), merge_id, namespace_id, call_id, tag)
         for merge_id, call_id, tags in members
-        for tag in (None, *tags)
+        for tag in (None, *tags)  # Every call has one row without a tag.
     ]
     statements: list[Query] = [insert_statement("orbit_merged_call", _CALL_COLUMNS, rows)]
     for merge_id, task_id in newest.items():
@@ -102,7 +102,7 @@ def merge_ids(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def withdraw(merge_id: str, task_id: str, calls: Calls) -> bool:
-    """Returns False, and changes nothing, if the task must be canceled outright."""
+    """Withdraws the calls. Returns False, and changes nothing, if the task must be canceled outright."""
     of_merge = MergedCall.objects.filter(merge_id=merge_id)
     call_ids = set(of_merge.filter(call_id__in=calls.references).values_list("call_id", flat=True)) - {task_id}
     if call_ids != set(calls.references):

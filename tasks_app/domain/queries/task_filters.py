@@ -168,7 +168,7 @@ def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: 
 
 
 def _add_creation_times(conditions: Conditions, wanted: TaskFilter) -> None:
-    """Also bounds the IDs, which shortens the range."""
+    # Bounding the IDs as well shortens the range.
     if wanted.created_from is not None:
         conditions.id_bounds.append((">=", ids.id_floor(max(0, wanted.created_from))))
         conditions.checked_per_task.append(("t.created_at >= %s", [wanted.created_from]))

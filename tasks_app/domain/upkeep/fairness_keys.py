@@ -25,7 +25,7 @@ QUEUES_PER_STEP: Final = 10
 PAGE_ROWS: Final = 200
 BLOCKED_KEYS_PER_STEP: Final = 20
 EXPIRED_BATCH: Final = 500
-PAUSE_RATIO: Final = 50
+PAUSE_RATIO: Final = 50  # the time between page checks, relative to one check
 PAUSE_SECONDS_MAX: Final = 30.0
 
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
@@ -73,7 +73,7 @@ class KeyUpkeep:
     def _check_page_if_due(self, queue_id: str) -> bool:
         """Checks the next page of keys, but pauses between pages if several nodes serve the queue.
 
-        Its rows then always lag a little (`fairness/deferred.py`), so corrections would keep taking the queue's lock.
+        The backlog rows then lag a little (`fairness/deferred.py`), so corrections would keep taking the queue's lock.
         """
         if not deferred.applies_to(queue_id):
             self._paused_until.pop(queue_id, None)
@@ -175,7 +175,7 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
 
 
 def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
-    """The cost does not depend on the number of tasks."""
+    """Yields the key's groups by seeks, so the cost does not depend on the number of tasks."""
     sql = (
         f"SELECT lane, handler_ref, tier FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = 'READY' AND fairness_key = %s AND lane = %s AND {}"

@@ -18,7 +18,7 @@ from .statements import COMMAND_TABLE, ENTRY_TABLE
 from .table import DUE_ERASURES, OutboxTable
 
 ERASED = "erased"  # An erased request has its payload's digest under this name. Servers refuse such a request.
-ACTION, STATE = "ERASE", "DEFERRED"
+ACTION, STATE = "ERASE", "DEFERRED"  # of an erasure's row
 ERASURES_PER_ROUND = 32
 
 
@@ -60,6 +60,7 @@ def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
 
 def _erase(table: OutboxTable, orbit: Orbit, erasure_id: int, entry_id: int) -> bool:
     """Erase the entry's arguments, or return False if it may have to be sent again."""
+    # An entry without a task has ended only if it was canceled or superseded in the outbox.
     is_canceled = f"canceled_at IS NOT NULL AND error_code <> '{CANCEL_REFUSED}'"
     ended_unsent = f"state = 'REFUSED' AND NOT {old_rows.IS_CANCELING} AND ({is_canceled} OR superseded_by IS NOT NULL)"
     entries = table.execute(f"SELECT request, task_id, {ended_unsent} FROM {ENTRY_TABLE} WHERE id = %s", entry_id)
@@ -81,7 +82,7 @@ def erased(request: str) -> str:
     if members is None or ERASED in members:
         return request
     digest = hashlib.sha256(ascii(members["payload"]).encode()).hexdigest()
-    # `default` turns the bytes back into numbers.
+    # `default` restores the numbers that were parsed as bytes.
     return json.dumps({**members, "payload": None, ERASED: digest}, default=json.loads, separators=(",", ":"))
 
 

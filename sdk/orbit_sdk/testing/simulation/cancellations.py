@@ -27,7 +27,7 @@ _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """`matching` has the oldest task first."""
+    """Run a bulk cancel. `matching` has the tasks that its filters select, oldest first."""
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
@@ -70,7 +70,7 @@ def _shared_tasks(
 
     Return the tasks with no call left.
     """
-    if bool(calls.tags) == bool(calls.parent_id):
+    if bool(calls.tags) == bool(calls.parent_id):  # The server also requires exactly one of the two.
         return []
     other_filters = {name: value for name, value in filters.items() if name != "tag"}
     matching_ids = {task.task_id for task in matching}
@@ -243,7 +243,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequ
     """
     children_of = partial(_children_and_replays, store) if is_tree else store.children
     left = children_of(root) + (_inherited(store, root) if is_tree else [])
-    if root.superseded_by is not None:
+    if root.superseded_by is not None:  # The loop then withdraws its call from the task that took over.
         left.append(root)
     count = 0
     while left:
@@ -262,7 +262,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequ
 
 
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
-    # A replay inherits its originals' children if it has kept their steps.
+    """Return the children of a replay's originals, if it has kept their steps and so has a `first_task_id`."""
     found: list[TaskRow] = []
     while task.replayed_from and task.first_task_id:
         task = store.tasks[task.replayed_from]
@@ -303,6 +303,7 @@ def withdraw(store: Store, task: TaskRow, calls: Calls, *, own_call: bool = Fals
     """Withdraw calls, and with `own_call` the one that created `task`. Return whether others still want its work."""
     shared = shared_task(store, task)
     joined = store.joined_calls.get(task.task_id, {})
+    # A cancel means the task itself if it names no call, or one that has not joined the task.
     means_task = not any(calls) or not joined.keys() >= set(calls.references)
     if means_task and not own_call:
         return False

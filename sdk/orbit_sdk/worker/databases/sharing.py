@@ -54,7 +54,7 @@ class SharedConnection:
             self._take(own)
 
     def close(self) -> None:
-        """If another job is using the connection, that job closes it later."""
+        """Close the connection, or leave that to the job that is using it."""
         if self._lock.acquire(blocking=False):
             try:
                 self._discard()

@@ -1,8 +1,8 @@
 """Records the endings that workers follow up, and keeps each until one of them confirms it.
 
 A FAILURE is for `on_failure`, a SETTLEMENT (the end of a reconciled task) for `on_settled`, and CELERY for Celery's
-results. A handler's *watch* is a row that expires unless a worker keeps asking for its endings. Only failures need one
-to be recorded (docs/internals/decisions/workflows.md).
+results. A handler's *watch* is a row that expires unless a worker keeps asking for its endings. Failures are common, so
+only those of watched handlers are recorded. The other kinds always are (docs/internals/decisions/workflows.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -51,13 +51,14 @@ def watch(
 ) -> list[Listed]:
     """Renews the handlers' watches, and returns their oldest unconfirmed endings whose IDs follow `after`.
 
-    For the kind CELERY, `handlers` are those to leave out, because a task that no worker has can be canceled too.
+    For the kind CELERY, `handlers` are those to leave out. The rest include the handlers that no worker has, whose
+    tasks can still end by being canceled.
     """
     namespace_id, after = principal.namespace_id, after or ""
     if kind in _EXPIRY_COLUMNS:
         _keep_watching(namespace_id, handlers, _EXPIRY_COLUMNS[kind])
     if kind is EndingKind.SETTLEMENT:
-        # An older one may have had its follow-up task under an idempotency key that has expired since.
+        # Older settlements are skipped: their follow-up tasks may have run, under idempotency keys that have expired.
         after = max(after, ids.id_floor(from_datetime(to_datetime(database_now_us()) - WATCH_PERIOD)))
     refs = sorted(Handler.objects.filter(namespace_id=namespace_id, handler__in=handlers).values_list("pk", flat=True))
     if kind is EndingKind.CELERY:
@@ -79,7 +80,7 @@ def _select_range(tx: Tx, kind: EndingKind, queue_scope: Collection[str] | None,
     if queue_scope is not None:  # These are the stored IDs of queues, so they need no escaping.
         in_scope = " AND queue_id IN ('" + "', '".join(sorted(queue_scope)) + "')"
     handler = "(SELECT h.handler FROM orbit_handler h WHERE h.handler_ref = e.handler_ref)"
-    # With `handler_ref = …`, PostgreSQL could get the same order from the primary key, and MariaDB would sort.
+    # Even one handler is a range: with `handler_ref = …`, PostgreSQL could use the primary key, and MariaDB would sort.
     return (
         f"SELECT ending_id, task_id, {handler} AS handler, state, revision, event_type"
         f" FROM orbit_ending e{tx.dialect.force_index('ending_to_follow')}"
@@ -98,7 +99,7 @@ def _keep_watching(namespace_id: str, handlers: Collection[str], column: str) ->
 
 
 def _renew(namespace_id: str, handlers: Collection[str], column: str, expires_at: int, tx: Tx) -> None:
-    rows = [(namespace_id, handler, 0) for handler in sorted(set(handlers))]
+    rows = [(namespace_id, handler, 0) for handler in sorted(set(handlers))]  # 0 records no failures
     insert = insert_statement("orbit_failure_watch", ("namespace_id", "handler", "expires_at"), rows)
     tx.execute(*tx.dialect.insert_ignore(insert))
     FailureWatch.objects.filter(namespace_id=namespace_id, handler__in=handlers).update(**{column: expires_at})
@@ -130,12 +131,15 @@ def confirm(principal: Principal, ending_ids: Collection[str]) -> None:
 
 
 def forget_failure(task_id: str) -> None:
-    """A failure's ID is that of its task."""
+    """Deletes the task's FAILURE ending, which has the same ID."""
     Ending.objects.filter(pk=task_id).delete()
 
 
 def record_statements(tx: Tx, events: Sequence[tuple[EventRow, int]], failed_ids: Collection[str]) -> list[Query]:
-    """Records the endings. The statements must run after the update of the tasks."""
+    """Returns the statements that record endings. They must run after the update of the tasks.
+
+    `events` are those of ended and UNKNOWN tasks, each with its `handler_ref`.
+    """
     statements = [_record_failures(tx, failed_ids)] if failed_ids else []
     rows = [
         (e.event_id, e.namespace_id, kind.value, handler_ref, e.task_id, e.queue_id, e.state, e.revision, e.type)

@@ -85,7 +85,7 @@ def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
 
 
 def calls(found: Iterable[Delivery]) -> Iterator[Call]:
-    """Skip the deliveries whose messages are unreadable."""
+    """Yield each delivery with its message, unless that is unreadable."""
     for part in batched(found, CALLS_PER_QUERY, strict=False):
         submissions = _submissions_of(part)
         for delivery in part:
@@ -112,7 +112,7 @@ def _running(node: Node) -> QuerySet[Delivery]:
 
 
 def _waiting(node: Node) -> QuerySet[Delivery]:
-    """Waiting tasks must appear only once, so of the nodes that serve a queue, the first by name lists them."""
+    """Return the node's waiting tasks. To appear only once, they belong to their queue's first node by name."""
     earlier_nodes = [other for other in nodes() if other.name < node.name]
     queues = node.queues.difference(*(other.queues for other in earlier_nodes))
     return visible(deliveries.waiting()).filter(queue__in=queues).order_by("starts_at")
@@ -211,7 +211,7 @@ def _stats(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
-    """Celery's `conf.table()` would include all of Django's settings, and miss some of their secrets."""
+    """Return Celery's settings, masked. `conf.table()` would add Django's, and miss some of their secrets."""
     conf = celery_app().conf
     masked_settings: dict[str, object] = {}
     for name in sorted({*DEFAULTS, "deprecated_settings"}):

@@ -145,7 +145,7 @@ class Worker(Controller):
                 yield f"--without-{name} has no effect, as workers exchange no events"
 
     def start_processes(self, stack: ExitStack) -> None:
-        """Without children, this process runs the tasks itself."""
+        """Also start `--beat`. Without children, prepare this process to run the tasks itself."""
         super().start_processes(stack)
         if self.options.get("beat"):
             close_before_fork()
@@ -229,7 +229,7 @@ class _Service(orbit.Command):
 
     @contextmanager
     def run_node(self, options: dict[str, Any]) -> Iterator[None]:
-        """The server can have a database of its own, so wait for that too."""
+        """Run the server, waiting for its database, which can differ from the project's."""
         new_node = partial(
             production_node,
             options["backend"],
@@ -252,7 +252,7 @@ class _Service(orbit.Command):
         self._has_node_failed = True
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
-        """A warm shutdown has no time limit, so it would wait forever to report results to a server that has failed."""
+        # A warm shutdown has no time limit, so it would wait forever to report results to a server that has failed.
         if self._has_node_failed and worker.is_draining and not worker.running:
             worker.drain_within(LAST_REPORTS_SECONDS)
         return worker.is_running
@@ -268,7 +268,7 @@ class _Service(orbit.Command):
         self._print(message)
 
     def _print(self, message: str) -> None:
-        """Celery may have redirected `sys.stdout` to its log."""
+        # Celery may have redirected `sys.stdout` to its log.
         if not self._controller.quiet:
             print(f"orbit: {message}", file=sys.__stdout__, flush=True)  # noqa: T201 (below Celery's banner)
 
@@ -362,7 +362,7 @@ class Stops:
             self._worker.drain()
 
     def _stop_cold(self, name: str) -> None:
-        """A second request ends the running tasks at once.
+        """Begin a cold shutdown. A second request ends the running tasks at once.
 
         Only the prefork pool has children, which can be killed. With any other, the first request only drains the
         worker, and the second ends the whole process.

@@ -60,7 +60,7 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
 
 
 def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Every write registers this, because a savepoint's rollback drops callbacks. Only the first call notifies."""
+    """Wake the relay. Every write registers this, as a savepoint's rollback drops callbacks, but only one notifies."""
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
     # Inside a transaction, NOTIFY would wait for the next commit.
@@ -74,7 +74,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
     session = connection.connection
     throttle = _throttles[connection.alias, destination]
     silence_seconds = throttle.admit()
-    if silence_seconds is None:
+    if silence_seconds is None:  # The previous silence still lasts.
         return
     payload = STREAM if silence_seconds > notifications.LONE_SECONDS else ""
     try:

@@ -97,6 +97,7 @@ def invalid_settings(node: NodeOptions) -> list[str]:
 
 
 def library_problem(node: NodeOptions) -> str | None:
+    """Return why the installed Twisted, Autobahn or Daphne is unusable, if so."""
     command, environ = [_python(node), *_LIBRARY_CHECK], _python_environment(node)
     process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     if process.returncode == 0:
@@ -109,6 +110,7 @@ def local_url(node: NodeOptions, port: int) -> str:
 
 
 def published_host(node: NodeOptions) -> str:
+    """Return the host by which others reach this server."""
     if node.host not in _WILDCARD_ADDRESSES:
         return node.host
     name = socket.gethostname()
@@ -193,8 +195,9 @@ def installer_environment() -> dict[str, str]:
 
 
 def _is_for_project(folder: Path) -> bool:
-    # Heroku and some launchers add the project's own folder, whose modules could shadow the server's.
+    """Whether a folder on PYTHONPATH must be kept from the server."""
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True
+    # Heroku and some launchers add the project's own folder, whose modules could shadow the server's.
     is_needed = any(os.path.exists(folder / name) for name in ("orbit_project", "sitecustomize.py"))
     return os.path.exists(folder / "manage.py") and not is_needed

@@ -58,8 +58,8 @@ class Yields:
             self._background.spawn(self._run_check(session))
 
     async def _run_check(self, session: Session) -> None:
-        # The next scan checks again. If the transaction committed despite an error, the session drops the yielded
-        # reservations when their leases expire.
+        # An error is only logged, because the next scan checks again. If the transaction committed despite it, the
+        # session drops the yielded reservations when their leases expire.
         await logging_errors(self._make_room(session), "yield")
         self._checking.remove(session)
         if session in self._check_again:
@@ -71,7 +71,7 @@ class Yields:
         if not unstarted:
             return
         refs = [attempt.as_ref(claimant.namespace_id) for attempt in reversed(unstarted)]  # oldest first
-        free_urgent_slots = session.offers.free_urgent_slots
+        free_urgent_slots = session.offers.free_urgent_slots  # None without `normal_reserved_slots`
         limit = min(len(refs), settings.ORBIT.claim_batch)
         urgent_tasks_max = urgent_limit(free_urgent_slots, [attempt.priority for attempt in unstarted])
         request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent_tasks_max)
@@ -98,7 +98,7 @@ def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:
     """Returns how many urgent tasks a check must read, given the priorities of the reservations.
 
-    If it read urgent tasks that cannot be placed, it might never reach the normal tasks for which slots are kept.
+    Each needs a free slot or that of an urgent reservation. Reading more could hide the normal tasks behind them.
     """
     if free_urgent_slots is None:
         return None

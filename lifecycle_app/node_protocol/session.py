@@ -81,7 +81,7 @@ ALLOWED = {
 
 
 class NodeSession:
-    """It reads no clock: the caller passes `now`, in monotonic seconds."""
+    """One connection. The caller passes `now`, in monotonic seconds."""
 
     def __init__(self, *, site_name: str, now: float, whole_messages: bool = False) -> None:
         """`whole_messages`: each `receive` is one WebSocket message, which must hold whole frames."""

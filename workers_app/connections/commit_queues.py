@@ -1,7 +1,10 @@
 """Commits the messages of all connections in batches.
 
-An application's finishes, releases and starts share a transaction, which may also claim. No thread waits for a locked
-task, and each application has a fair share of the threads, so a long lock on one's rows does not delay the others.
+An application's finishes, releases and starts share a transaction, a *cycle*. If the next claim is for a finishing
+worker, the dispatcher *lends* it to the cycle. Lease renewals have their own thread, and can borrow others.
+
+No thread waits for a locked task, and each application has a fair share of the threads, so a long lock on one's rows
+does not delay the others.
 """
 
 import asyncio
@@ -33,8 +36,8 @@ from workers_app.claiming.dispatcher import LentClaim
 from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
 BATCH_ITEMS_MAX = 128
-REQUESTS_MAX = 8192
-WAITING_MAX = 1024
+REQUESTS_MAX = 8192  # waiting in one commit queue
+WAITING_MAX = 1024  # jobs waiting for one pool
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 

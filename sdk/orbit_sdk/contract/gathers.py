@@ -49,7 +49,7 @@ def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
 def remaining_parts(
     gather: str, parent_id: str, task_ids: Sequence[str], *, without: Collection[str]
 ) -> dict[str, dict[str, Any]]:
-    """For a replay, return the parts by step name that list a gather's children, `without` those to submit again."""
+    """Return a part, by step name, that lets a replay reuse a gather's children except those in `without`."""
     remaining = {position: task_id for position, task_id in enumerate(task_ids) if task_id not in without}
     return {part_name(gather, 1): GatherPart(parent_id, "", remaining).encode()} if remaining else {}
 

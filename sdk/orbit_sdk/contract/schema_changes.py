@@ -69,13 +69,14 @@ LOCK_TIMEOUT_MS = 1_500  # longer than the second after which autovacuum gives u
 class WaitReporter:
     """A Django execute wrapper that reports what blocks a schema change.
 
-    PostgreSQL shows a blocker only during the wait, so a thread watches. Elsewhere, `pause` reports after a failure.
+    PostgreSQL shows a blocker only during the wait, so a thread watches. Elsewhere, `migrate` calls `pause` to
+    report it before a retry.
     """
 
     def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
         self._quiet_until: dict[str, float] = {}
-        self._unchanged_table: str | None = None
+        self._unchanged_table: str | None = None  # stays set if its change fails
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
         connection = context["connection"]
@@ -206,8 +207,8 @@ class OnlineIndexes:
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
         self._table = table
-        # Names need their schema, because the server's backend sets its search path only in transactions, which
-        # CONCURRENTLY forbids.
+        # Later statements need the schema, because the server's backend sets no search path for a CONCURRENTLY
+        # statement, which cannot run in a transaction.
         ((self._schema, size),) = self._rows(
             "SELECT relnamespace::regnamespace::text, pg_relation_size(oid) FROM pg_class WHERE oid = %s::regclass",
             table,

@@ -101,7 +101,7 @@ class QueueStats(RawModel):
     oldest_waiting_ms_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]
     running: int
     reserved: int
-    start_budget: Mapping[str, Any] | None = None
+    start_budget: Mapping[str, Any] | None = None  # the number is under "left", beside "next_at"
     head_waiting: Waiting | None = None
 
 

@@ -32,6 +32,7 @@ class TaskReader:
         return self.client.get_task(task_id)
 
     def task_with_wait_reason(self, task_id: str) -> Task:
+        """Like `task`, but always with `waiting`."""
         return self.client.get_task(task_id)
 
     def attempts(self, task_id: str) -> list[Attempt]:

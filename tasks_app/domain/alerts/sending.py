@@ -65,6 +65,7 @@ class Alerts:
 
 
 def next_alert_sql(tx: Tx) -> str:
+    """Returns a query for when the job is due: 0 for now, or NULL without destinations and UNKNOWN tasks."""
     if configured_destinations():
         return "SELECT 0"
     incident = (

@@ -29,7 +29,7 @@ from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
 
 _ROWS_PER_QUERY: Final = 20  # of a page; few, because each definition can be large
-_OVERLAP_FIRINGS: Final = 1000
+_OVERLAP_FIRINGS: Final = 1000  # recent firings searched for an unfinished task
 
 
 class BlockReason(Enum):
@@ -127,7 +127,7 @@ def next_version(plan: Plan) -> int:
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
-    """Its intervals count from now. Does nothing if the version is active already."""
+    """Activates a version, unless it is active already. Its intervals count from now."""
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)

@@ -1,13 +1,10 @@
 """Counts the tasks of a queue: by state, by priority with the oldest wait, and the remaining start rate.
 
 Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
-queue is therefore cached, so that counting takes at most a twentieth of the time.
+queue is therefore cached.
 
-Searching a whole queue for a starving task (`_has_unblocked_task`) is slow, so one likely task from each group is tried
-first.
-
-A due task is either READY, or *waking*: still SCHEDULED, because no sweep has made it READY yet. The counts of due and
-retrying tasks stop at `COUNTED_MAX`.
+A due task is either READY, or *waking*: still SCHEDULED, because no sweep has made it READY yet. For lists of queues,
+the counts of due and retrying tasks stop at `COUNTED_MAX`.
 """
 
 import time
@@ -37,7 +34,7 @@ FRONT_ROWS: Final = 500
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
 STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
-SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked key are skipped
+SEEK_ROWS: Final = 500  # tasks read at a time
 
 COUNTED_MAX: Final = LONG_QUEUE
 # The ORDER BY only makes PostgreSQL use the claim index. In `task_in_state`, it would read every delayed task too.
@@ -80,6 +77,7 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
 
 
 def depth(queue_id: str) -> tuple[dict[int, int], dict[int, int]]:
+    """Returns only the `backlog` and `oldest_waiting_ms` of `QueueStatistics`."""
     with reading() as tx:
         return _by_priority(_count(tx, queue_id, frozenset({TaskState.READY}), tx.now_us).backlog, tx.now_us)
 
@@ -94,7 +92,7 @@ class _Count:
     by_state: Mapping[str, int]
     backing_off: int
     backlog: Backlog
-    seconds: float = 0.0
+    seconds: float = 0.0  # how long counting took
     valid_until: float = 0.0
 
 
@@ -148,6 +146,7 @@ def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
 
 
 def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) -> Backlog:
+    """Counts the waking tasks and up to `rows_max` READY ones."""
     by_priority, _ = _backlog_and_ready(tx, queue_id, now_us, rows_max=rows_max)
     return by_priority
 
@@ -203,7 +202,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:
-    """The task may be blocked."""
+    """Returns the first READY task in claim order, even if it is blocked."""
     index = tx.dialect.force_index("task_to_claim")
     heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
@@ -223,7 +222,7 @@ def _head(tx: Tx, queue_id: str) -> str | None:
 
 
 def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> list[int]:
-    """`oldest_at` has the oldest `available_at` of each priority, and gives the order of the result."""
+    """Returns the starving priorities in the order of `oldest_at`, which has each one's oldest `available_at`."""
     due_by = tx.now_us - settings.ORBIT.starvation_alert_ms * US_PER_MS
     overdue = [priority for priority, at in oldest_at.items() if at <= due_by]
     if not overdue:
@@ -296,6 +295,7 @@ def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> boo
 
 
 def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, paused: Collection[int] = ()) -> bool:
+    """Searches the whole queue for a starving task. This is slow, so callers first try a likely one in each group."""
     index = tx.dialect.force_index("task_of_fairness_key")
     # The priority is computed from the columns of the index, so that no row is read.
     overdue = (
@@ -311,7 +311,7 @@ def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, pause
     while rows := tx.rows(f"{overdue} AND fairness_key > %s ORDER BY fairness_key LIMIT {SEEK_ROWS}", [*params, after]):
         if _is_any_key_open(tx, queue_id, {key for (key,) in rows}):
             return True
-        (after,) = rows[-1]
+        (after,) = rows[-1]  # This skips the other tasks of that blocked key.
     return False
 
 

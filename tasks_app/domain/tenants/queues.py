@@ -159,7 +159,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
 
 
 def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, revision: int, actor: Actor) -> Queue:
-    """None removes a limit. Admitted tasks are not affected."""
+    """Changes a queue's settings, without affecting admitted tasks. None removes a limit."""
     _check(QueueOptions.of(changes), principal.policy)
 
     def run(tx: Tx) -> Queue:
@@ -327,7 +327,7 @@ def page(
 
 
 def lift_hold(principal: Principal, queue_id: str, key: str | None = None, *, actor: Actor) -> Queue:
-    """Without `key`, this ends the queue's own hold. Snoozed tasks keep their times."""
+    """Ends the hold of a fairness key, or else the queue's own. Snoozed tasks keep their times."""
     if key is not None and (fault := printable_fault(key, length_max=limits.NAME_LENGTH_MAX)):
         raise InvalidArgument.field("key", fault)
 
@@ -355,7 +355,7 @@ def _lift_from_key(tx: Tx, queue_id: str, key: str) -> bool:
         return False
     # Claims read the key's hold from `orbit_key_backlog`, so its rows there are recomputed.
     changes = KeyChanges()
-    changes.of(queue_id, key)
+    changes.of(queue_id, key)  # marks the key as changed
     backlogs.apply(tx, changes)
     return True
 
@@ -377,7 +377,7 @@ def amend_key(
     actor: Actor,
     reason: str | None = None,
 ) -> None:
-    """The changes also apply to tasks that are already queued. Idempotent."""
+    """Changes a key's exceptions, also for tasks that are already queued. Idempotent."""
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
     if error := error_of(value_faults(QueueKeyRequest.of({"key": key, **changes}))):
         raise error

@@ -3,7 +3,7 @@
 A task enters through `accept`, runs between `start` and `finish`, and changes its state with `move`. There is no
 background thread: `run_maintenance` applies the time-based changes when a request needs them.
 
-`watched_handlers` have an `on_failure` task. `_call_digests` lets a conflict name the options that differ.
+`ordering.py` explains `place`, `due_at_turn` and `may_borrow`.
 """
 
 import secrets
@@ -77,7 +77,7 @@ class Store:
         self.in_question: set[str] = set()  # the IDs of the tasks whose atomic work an inquiry is checking
         # The idempotency records. By operation and key: the request's digest, and its receipt.
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}
-        self._call_digests: dict[tuple[str, str], str | None] = {}
+        self._call_digests: dict[tuple[str, str], str | None] = {}  # to name the options that differ
         self.events: list[dict[str, Any]] = []
         # Each function says whether it cancels a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
@@ -85,9 +85,9 @@ class Store:
         self.positions: dict[str, Position | None] = {}
         # By the ID of a unique task: the reference and the tags of each call that has joined it.
         self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}
-        self.withdrawn_calls: set[str] = set()
+        self.withdrawn_calls: set[str] = set()  # the canceled calls of shared tasks
         self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
-        self.watched_handlers: set[str] = set()
+        self.watched_handlers: set[str] = set()  # those with an `on_failure` task
         self.on_settled_handlers: set[str] = set()
         self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # unconfirmed, by ID
         self.clock_offset = timedelta(0)
@@ -157,6 +157,8 @@ class Store:
         is_tombstone: bool = False,
     ) -> dict[str, Any]:
         """Accept a task, once for each operation and idempotency key, and return its receipt.
+
+        A delay and a deadline count from `enqueued_at`, when the call entered an outbox, unless `from_acceptance`.
 
         The replay of a task that halts its sequence takes over its `place`, and neither a full queue nor a unique key
         stops it. `parent_id` is the parent of a replay's original.
@@ -261,7 +263,7 @@ class Store:
         return ordering.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
-        # Only the parent's running attempt or an inquiry may submit children.
+        # Only the parent's running attempt or an inquiry may submit children. The fencing token is the attempt count.
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
@@ -285,7 +287,7 @@ class Store:
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
         had_ended = task.state in ENDS
         if task.state is TaskState.UNKNOWN and state is not TaskState.CANCELED:
-            task.superseded_by = None
+            task.superseded_by = None  # `ordering.pass_unknown_tasks` set it only to prevent another run.
         task.state = state
         can_be_reconciled = task.has_reconcile if task.open_step is None else task.step_reconcile is not None
         task.is_asked_about = state is TaskState.UNKNOWN and can_be_reconciled
@@ -487,6 +489,7 @@ class Store:
         return task
 
     def stop(self, task: TaskRow) -> None:
+        """Cancel a task, or only record the request if it is running or UNKNOWN."""
         if task.state is TaskState.CANCELED or task.cancel_requested:
             return
         if task.state in (TaskState.RUNNING, TaskState.UNKNOWN):
@@ -518,7 +521,7 @@ class Store:
         return task
 
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
-        # An operator's decision overrides the deadline, but not a cancel.
+        """Queue an UNKNOWN task again. An operator's decision overrides the deadline, but not a cancel."""
         now = self.now()
         had_open_step = task.open_step is not None
         task.open_step = task.error = None

@@ -1,7 +1,7 @@
 """Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
 
 `Stopping` decides, and `Shutdown` acts. `Recycling` has a supervised process's limits, and `Link` is the connection to
-the server.
+the server. The *deadline* ends the drain timeout.
 """
 
 import asyncio
@@ -58,6 +58,7 @@ class Shutdown:
     # -- Draining
 
     def stop(self) -> None:
+        """Drain and exit. A second call ends the drain at once."""
         is_second_call = StopReason.STOP_REQUESTED in self._stopping.reasons
         if is_second_call:
             self.drain_ends_at = elapsed()
@@ -117,6 +118,7 @@ class Shutdown:
     # -- Replacing the process
 
     def replace_process(self, reason: str) -> None:
+        """Recycle a supervised process. Otherwise drain and raise WorkerStuck."""
         if self._recycling is None:
             self.drain_for_restart(reason)
         else:
@@ -135,6 +137,7 @@ class Shutdown:
             self._begin_drain()
 
     def follow_supervisor(self, now: float) -> None:
+        """Apply a stop signal and the limits, and request any replacement that is due."""
         if self._recycling is None:
             return
         # The flag stays set. Without the second test, the next call would count as a second `stop`, and exit at once.
@@ -196,7 +199,7 @@ class Stopping:
         return self._drain_for(StopReason.DRAIN_REQUESTED, now)
 
     def restart(self, explanation: str, now: float) -> bool:
-        """A worker with a deadline will exit anyway, so it ignores this."""
+        """Record that the run must end with WorkerStuck, unless a deadline will end it anyway."""
         if self.has_deadline:
             return False
         if StopReason.CRASHED not in self.reasons:
@@ -242,7 +245,7 @@ class Recycling:
     _measure_at: float = 0.0
 
     def reached_limit(self, started: int, child_pids: Callable[[], Iterable[int]]) -> str | None:
-        """Memory counts only after the first attempt. Otherwise a limit that is too low would restart idle workers."""
+        """Name a reached limit. Memory counts only after an attempt, or a low limit would restart idle workers."""
         if self.max_tasks is not None and started >= self.max_tasks:
             return f"it has reached --max-tasks {self.max_tasks}"
         if self.max_memory_mib is None or not started:

@@ -86,6 +86,7 @@ def assign_tasks(
     permits: resource_keys.Permits,
     isolation: CrashIsolation,
 ) -> list[Offer]:
+    """Reserves or starts the locked tasks that may run now, and subtracts them from `capacity`."""
     permits.lock({offer.task.resource_ref for offer in locked.unassigned if offer.task.resource_ref is not None})
     too_early = _waiting_for_other_runs(ledger, locked.unassigned)
     assigned: list[Offer] = []

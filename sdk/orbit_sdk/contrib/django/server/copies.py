@@ -67,7 +67,7 @@ class ProjectGuard:
             "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To allow "
             f"sending the copied outbox from here, run `manage.py {self._confirmation()}`"
         )
-        # Such a row shows that the project has used NODE.
+        # A `NodeDatabase` row shows that NODE was used.
         if apps.get_model("orbit_outbox", "NodeDatabase").objects.using(self._using).exists():
             refusal += (
                 ".\nThat does not confirm Orbit's database. With NODE, start `manage.py orbit`, which checks both"

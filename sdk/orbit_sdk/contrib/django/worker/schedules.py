@@ -36,7 +36,6 @@ def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSyn
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
-    # The schedules of Apps belong to the main backend.
     timezone = settings.TIME_ZONE or "UTC"
     schedules: list[TaskPlan] = []
     for path, task in project.tasks.items():
@@ -50,7 +49,7 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPla
             submission = replace(submission, available_at=None)  # The schedule decides when the task runs.
             aliases = options.aliases or ()
             schedules.append(TaskPlan(path, options.schedule, options.timezone or timezone, submission, aliases))
-    if project.backend.alias == next(iter(orbit_backends())):
+    if project.backend.alias == next(iter(orbit_backends())):  # The schedules of Apps belong to the main backend.
         schedules += [schedule for app in project.apps for schedule in app_schedules(app, timezone)]
     return schedules
 

@@ -16,7 +16,7 @@ VERIFYING_SSL_MODES: Final = ("VERIFY_IDENTITY", "VERIFY_CA")
 SSL_MODES: Final = (*VERIFYING_SSL_MODES, "PREFERRED", "DISABLED")
 
 POSTGRESQL_SCHEMES: Final = ("postgresql", "postgres")
-POSTGRESQL_OPTIONS: Final = (
+POSTGRESQL_OPTIONS: Final = (  # libpq's parameters, and Django's `assume_role`
     *("host", "hostaddr", "port", "dbname", "user", "password", "passfile", "service", "assume_role", "options"),
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcertmode", "sslcrl", "sslcrldir", "sslsni"),
     *("sslnegotiation", "sslcompression", "ssl_min_protocol_version", "ssl_max_protocol_version", "channel_binding"),
@@ -59,7 +59,7 @@ class DatabaseUrl:
 
     @property
     def ssl_mode(self) -> str | None:
-        """None leaves TLS to the client library."""
+        """MySQL's TLS mode, or None to leave it to the client library."""
         has_tls_file = any(name in TLS_FILE_OPTIONS for name in self.option)
         return self.option.get("ssl_mode", "VERIFY_IDENTITY" if has_tls_file else None)
 

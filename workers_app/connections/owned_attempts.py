@@ -43,7 +43,7 @@ class OwnedAttempt:
     timeout_at: int | None = None
     stage: Stage = Stage.OFFERED
     suits_unsafe_start: bool = False
-    early_renewals: int = 0  # minus those on time
+    early_renewals: int = 0  # renewals that came too early, minus those on time
     renewed_at: int = 0  # 0 until the first renewal
     cancels_sent: frozenset[CancelReason] = frozenset()
 
@@ -124,7 +124,7 @@ class OwnedAttempts:
             self._on_first()
         self.drop(attempt.attempt_id)
         self._attempts[attempt.attempt_id] = attempt
-        if attempt.task_id:
+        if attempt.task_id:  # It is empty if this connection saw only the start.
             self._by_task[attempt.task_id] = attempt.attempt_id
         self.running += attempt.is_running
         self.urgent += attempt.priority > 0
@@ -144,7 +144,7 @@ class OwnedAttempts:
         return attempt
 
     def started(self, attempt: OwnedAttempt, *, lease_until: int, started_at: int) -> None:
-        """`started_at` may be late, but never early, so that no timeout fires too soon."""
+        """Records a start. `started_at` may be late, but never early, so that no timeout fires too soon."""
         self.extended(attempt, lease_until=lease_until)
         if not attempt.is_running:
             attempt.is_running, attempt.started_at = True, started_at

@@ -49,9 +49,9 @@ def parse_wait(text: str) -> Wait:
 
 
 class LongPolls:
-    """Use it only from the event loop. Hints wake it for local changes, and it polls `changed` for those of other
-    nodes.
+    """Holds requests until their keys change. Use it only from the event loop.
 
+    Hints announce local changes. For those of other nodes, it polls `changed`, which returns the changed keys.
     A quiet node polls feeds less often, but not tasks, which can change without an event.
     """
 

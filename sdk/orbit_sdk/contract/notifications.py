@@ -25,7 +25,7 @@ def is_idle(session: Any) -> bool:
 
 
 def notify(session: Any, channel: str, payload: str = "") -> None:
-    """The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush."""
+    """Notify on an idle session. In a transaction that writes, NOTIFY makes commits wait for each other's flush."""
     with session.cursor() as cursor:
         cursor.execute(_NOTIFY, (channel, payload))
 
@@ -87,7 +87,7 @@ class Throttle:
         self._silent_until = self._skipped_at = -math.inf
 
     def admit(self) -> float | None:
-        """Call this after a commit. Return None to skip its notification, or else the seconds of silence after it."""
+        """After a commit, return None to skip its notification, or else the seconds of silence after it."""
         now = time.monotonic()
         if now < self._silent_until:
             self._skipped_at = now

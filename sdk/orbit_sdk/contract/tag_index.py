@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-NOT_ENDED = ""  # The `final_state` of an unfinished task. An older server leaves it unset, so every search includes it.
+# The `final_state` of an unfinished task. An older server leaves it so when the task ends, so every search includes it.
+NOT_ENDED = ""
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
 
@@ -103,6 +104,7 @@ class TagIndex:
         return f"{rows} g.namespace_id = {namespace} AND g.tag = %s{more}", [*values, wanted.tag]
 
     def _table(self, name: str, index: str) -> str:
+        """Return the hinted table, and the start of its WHERE clause."""
         table = f"{self.table_prefix}{name} g"
         if self.vendor == "mysql":
             return f"{table} FORCE INDEX ({index}) WHERE"

@@ -26,7 +26,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class CallTypes:
-    """With `decimals_are_json`, a Decimal needs no annotation."""
+    """Converts one function's values. With `decimals_are_json`, a Decimal is a JSON number and needs no annotation."""
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
         self._function = function
@@ -46,7 +46,7 @@ class CallTypes:
         return payload_of(*self.each(store, args, kwargs))
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()) -> Arguments:
-        """`typed` has the positions and keywords of the converted arguments, which a payload stores unwrapped."""
+        """Reverse `payload`, which lists the positions and keywords of converted arguments in `typed`, unwrapped."""
         try:
             return self.each(self._restored, *wrapped_arguments(args, kwargs, typed))
         except TypeMismatch as error:
@@ -73,14 +73,14 @@ class CallTypes:
             raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
 
     def declares_decimals_of(self, result: Any, name: str = "return") -> bool:
-        """Whether `result` has Decimals, and the annotation restores all of them. The rest must be JSON."""
+        """Whether `result`, which is otherwise plain JSON, has Decimals that the annotation of `name` restores."""
         try:
             return is_wrapped(self._stored(result, name, "result", decimals_are_json=False))
         except InvalidRequest:
             return False
 
     def result(self, value: Any) -> Any:
-        """A result stays JSON if the annotation no longer fits it."""
+        """Reverse `stored_result`. A result stays JSON if the annotation no longer fits it."""
         if is_wrapped(value):
             return self._readable(value, "return", "result")
         return self.with_choices(value, "return")
@@ -108,7 +108,7 @@ class CallTypes:
         form = stored(value, place, decimals_are_json=decimals_are_json)
         was_converted = form is not value and is_wrapped(form)
         if was_converted:
-            declaration = "->" if name == "return" else f"{name}:"
+            declaration = "->" if name == "return" else f"{name}:"  # for the error message
             require_round_trip(value, form, self._annotations.get(name, Any), place, declaration)
         return form
 
@@ -123,7 +123,7 @@ class CallTypes:
 
 
 def _positional_names(function: Callable[..., Any], declared: Iterable[Parameter], *, takes_context: bool) -> list[str]:
-    """If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`."""
+    """Return the parameters that a caller's positional arguments fill, without those that a decorator supplies."""
     positional_kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
     names = [parameter.name for parameter in declared if parameter.kind in positional_kinds]
     if takes_context:

@@ -67,6 +67,8 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
+    """How the matches of one request are best found."""
+
     is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
     narrowed: Scanned | None = None  # the part of an index that has every match
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
@@ -109,10 +111,10 @@ class KeysetChangeList(ChangeList):
     first_address: str | None = None
     next_address: str | None = None
     previous_address: str | None = None
-    continue_address: str | None = None
+    continue_address: str | None = None  # resumes an incomplete scan
     scanned_rows: int | None = None
     _chosen_mode: str | None = None
-    early_modes: Sequence[tuple[Any, str]] = ()
+    early_modes: Sequence[tuple[Any, str]] = ()  # (label, address) of the modes in which `_read_ahead` found rows
     empty_search_notes: Sequence[str] = ()
 
     def get_filters_params(self, params: Any = None) -> Any:
@@ -242,8 +244,7 @@ class KeysetChangeList(ChangeList):
         return _Page(rows, resume_at=boundary, scanned_rows=candidate_count or SCANNED_ROWS_MAX)
 
     def _read_ahead(self, request: HttpRequest, boundary: Any, room: int) -> list[Any]:
-        """Returns the matches that the shortcuts find beyond the first page's scan, and links their modes in
-        `early_modes`.
+        """Returns the matches that the shortcuts find beyond the first page's scan.
 
         Otherwise the task with a given key could be many empty pages away. Later pages repeat these rows.
         """
@@ -341,6 +342,8 @@ class KeysetChangeList(ChangeList):
 
 
 class UnpagedChangeList(KeysetChangeList):
+    """Applies the filters without reading a page, for callers of `batches`."""
+
     def get_results(self, request: HttpRequest) -> None:
         self.result_list = []
 

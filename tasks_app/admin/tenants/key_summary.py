@@ -68,7 +68,7 @@ def of_key(queue: Queue, key: str, *, may_wait: bool = False) -> KeyRow | None:
     A key that floods its queue is usually among the busiest ones, whose counts are cached.
     """
     ready = Task.objects.filter(queue=queue, state=TaskState.READY, fairness_key=key)
-    # The slice skips `LONG_QUEUE` rows, so this tests for a long backlog without counting all of it.
+    # The slice avoids counting the whole backlog.
     has_long_backlog = using_index(ready, "task_of_fairness_key")[statistics.LONG_QUEUE :].exists()
     if has_long_backlog:
         cached = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)

@@ -190,7 +190,10 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def refresh_statistics(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-    """Before MySQL 8.0.24, ANALYZE can block queries, so it is not run. On MariaDB, it can read the whole table."""
+    """Updates the planner's figures.
+
+    ANALYZE can block queries before MySQL 8.0.24, and can read whole MariaDB tables, so it is not run there.
+    """
     with server.cursor() as cursor:
         if server.mysql_is_mariadb:
             for table in tables:

@@ -121,6 +121,8 @@ def _spend(tx: Tx, table: str, key: str, usages: Mapping[str, _Usage]) -> None:
 
 
 class Starts(NamedTuple):
+    """A budget, and how many reserved tasks will draw on it."""
+
     budget: StartBudget
     reserved: int
 

@@ -1,16 +1,16 @@
 """Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
 
-The next reader of the feed *numbers*, or *sequences*, an event after its commit: it gives the event a position, while
-locking the namespace's `EventHead`, which has the last one. So an event that commits late gets a later position, and is
-still read (docs/internals/decisions/history.md).
+An event commits without a position. Whoever reads the feed next *numbers*, or *sequences*, it, while locking the
+namespace's `EventHead`, which has the last position. So an event that commits late gets a later position, and is still
+read (docs/internals/decisions/history.md).
 
 A feed that nobody has read can have a long history of unnumbered events. So a reader that wants only new events gets a
 time, `since`, and numbers and reads only the events from then on. A `since` of 0 means all events.
 
 An *entry* of the feed is an event or a change of an operation intent. Retention does not delete entries in the feed's
-order, so `FeedPruning` records the newest deleted ones, and `has_missed` tells a reader if it had yet to get one.
-Entries from before the reader's time `complete_from` do not count, or a new reader would have missed all that were
-deleted before it began.
+order, so `FeedPruning` records the newest deleted ones, and `has_missed` detects a reader that had yet to get one.
+A reader is only promised the entries after its time `complete_from`. Otherwise, anything that was deleted before the
+reader began would count as missed.
 """
 
 from collections import defaultdict, deque
@@ -63,7 +63,7 @@ def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None
 
 
 def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -> FeedPage:
-    """Numbers events only if the page is not full without them, so a lagging reader takes no locks.
+    """Returns the next page. Events are numbered only to fill it, so a lagging reader takes no locks.
 
     An empty page means the end of the feed, unless the credential sees fewer than one event in
     `NUMBERING_BATCH * ROUNDS_MAX`. The client then continues from `next_position`.
@@ -325,7 +325,7 @@ def record_deleted_entries(kind: FeedEntryKind, entries: Iterable[DeletedEntry])
 
 
 def has_missed(principal: Principal, kinds: Collection[FeedEntryKind], place: Place, complete_from: int) -> bool:
-    """Call it after reading from `place`."""
+    """Whether a promised entry was deleted unread. Call it after reading from `place`."""
     start = to_datetime(max(complete_from, place.since))
     # Nobody has read an entry that had no position.
     is_unread = Q(unsequenced_at__gt=start) | Q(position__gt=place.position, sequenced_at__gt=start)
@@ -336,7 +336,7 @@ def has_missed(principal: Principal, kinds: Collection[FeedEntryKind], place: Pl
 
 
 def complete_from_for_new_reader(namespace_id: str) -> int:
-    """The time is well after the deleted entries, so that retention can go on while the reader catches up."""
+    """Returns a time well after the deleted entries, so that retention can go on while the reader catches up."""
     newest = FeedPruning.objects.filter(namespace_id=namespace_id).aggregate(Max("sequenced_at"), Max("unsequenced_at"))
     times = [from_datetime(time) for time in newest.values() if time is not None]
     return max(*times, start_of_day(database_now_us())) if times else 0

@@ -1,6 +1,8 @@
 """Defines a kind of row for retention: its period, and the queries that find and delete its expired rows.
 
-The rows that may be old enough are the start of the primary key, so no index on time is needed.
+IDs begin with their time, so the oldest rows come first in the primary key, and no index on time is needed.
+
+`batches.is_behind` tells the admin site whether retention lags, by calling `find` with yesterday's cutoff.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,8 +39,10 @@ class Found(NamedTuple):
 
 
 class Scan(Enum):
-    FROM_START = auto()
-    FROM_LAST_ROUND = auto()
+    """What a round reads of a kind's table."""
+
+    FROM_START = auto()  # It keeps no position for this kind.
+    FROM_LAST_ROUND = auto()  # The IDs rise with time, so it continues where the last round ended.
     ONCE_PER_REVISIT = auto()  # `find` reads the whole table, which is too slow for every round.
 
 
@@ -47,15 +51,19 @@ Find = Callable[[Tx, Any, int, int], Found]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """The functions are `find(tx, after, cutoff, size)` and `delete(tx, row_ids, cutoff)`, which returns a count."""
+    """`find(tx, after, cutoff, size)` examines up to `size` rows after the ID `after`.
+
+    `delete(tx, row_ids, cutoff)` returns the number that it deleted.
+    """
 
     name: str
     days: Callable[[], int]
     find: Find
     delete: Callable[[Tx, Sequence[Any], int], int]
     scan: Scan = Scan.FROM_START
-    start_after: Any = BEFORE_ALL_IDS
-    save_position: Callable[[str], None] | None = None  # called with the ID up to which nothing is left to delete
+    start_after: Any = BEFORE_ALL_IDS  # 0 for integer IDs
+    # Stores the ID up to which nothing is left to delete, for a `find` that skips those rows itself.
+    save_position: Callable[[str], None] | None = None
     find_overdue: Find | None = None  # replaces `find` in `is_behind`
 
 
@@ -64,7 +72,7 @@ def cutoff_of(days: int) -> int:
 
 
 def assumed_now(cutoff: int, days: int) -> int:
-    """A `find` uses this instead of the clock, because `is_behind` passes yesterday's cutoff."""
+    """Reverses `cutoff_of`. A `find` uses this instead of the clock, because its cutoff may be yesterday's."""
     return cutoff + days * US_PER_DAY
 
 

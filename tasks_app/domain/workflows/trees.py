@@ -1,7 +1,8 @@
 """Cancels tasks together with their descendants (docs/internals/decisions/workflows.md).
 
 A large cancel takes many transactions, and its two passes keep it from starting a task that it has yet to reach. A pass
-reads each generation of descendants only after it has handled the parents, so it misses no child.
+reads each generation of descendants only after it has handled the parents, so it misses no child. If time runs out,
+it stores the *remainder* of a generation for the next call (`tree_walk.py`).
 
 A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*,
 which cancels such a child when it is submitted.
@@ -79,7 +80,7 @@ class Cancel:
 class Cancellations:
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     errors: dict[str, OrbitError] = field(default_factory=dict)
-    descendants: int = 0
+    descendants: int = 0  # how many were canceled or asked to stop
     # by root: descendants in queues the principal may not use
     refused: dict[str, set[str]] = field(default_factory=dict)
     spared: set[str] = field(default_factory=set)  # the roots that were left alone, together with their descendants
@@ -118,7 +119,7 @@ def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> Cancellat
 def cancel_tasks(
     principal: Principal, cancels: Mapping[str, Cancel], *, is_over: Callable[[], bool] = lambda: False
 ) -> Cancellations:
-    """Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
+    """Applies each task's cancel. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
 
     The cancel of a replayed task applies to its latest replay, and to the descendants of the earlier ones if its scope
     includes any. The results are under the IDs that the caller named.
@@ -127,6 +128,7 @@ def cancel_tasks(
     roots = {task_id: cancel for task_id, cancel in cancels.items() if task_id not in replayed}
     for task_id, (*originals, latest) in replayed.items():
         cancel = replace(cancels[task_id], names_original=True)
+        # If several tasks of one chain are named, each keeps its cancel, and the latest gets the widest.
         if cancel.scope is not Scope.TASK:
             roots = dict.fromkeys(originals, replace(cancel, spares_root=True)) | roots
         roots[latest] = max(roots.get(latest, cancel), cancel, key=lambda candidate: candidate.scope.value)
@@ -187,7 +189,7 @@ def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
     request = _latest_request(parent)
     if _TREE_MARK not in request:
         return None
-    # A late child is canceled on arrival, as by a standing cancel, so it takes that form.
+    # Like a standing cancel, this applies on arrival.
     return StandingCancel(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 

@@ -77,7 +77,7 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
 
 
 def warn_about_choice(chosen: Celery) -> None:
-    """A web server runs no system checks, and may import an app that no check sees."""
+    """Log an unclear choice, because a web server runs no system checks, and may import an app that no check sees."""
     in_use = [app for app in internals.all_apps() if app.configured]
     problem = unclear_choice(chosen, in_use)
     if problem and "orbit_celery.W007" not in settings.SILENCED_SYSTEM_CHECKS:
@@ -120,7 +120,7 @@ def _import_tasks(app: Celery) -> Mapping[str, Task]:
 
 
 def find_task(app: Celery, name: str) -> Task | None:
-    """`send_task()` may name a task that this process has not imported, and its options must still apply."""
+    """Find a task, importing it if necessary, so that its options also apply to `send_task()`."""
     if name in app.tasks or not apps.models_ready:
         return app.tasks.get(name)
     # The cache is bypassed while Django starts, because a later app's `ready()` may add modules.
@@ -137,12 +137,12 @@ def _task_of_other_app(name: str) -> Task | None:
 
 
 def configured_queues(app: Celery) -> list[Queue]:
-    """Reading `app.amqp.queues` in a system check would make Celery ignore later changes of the settings."""
+    """Return the queues without reading `app.amqp.queues`, after which Celery would ignore changes of the settings."""
     return list(app.amqp.Queues(app.conf.task_queues).values())
 
 
 def declared_queues(app: Celery) -> set[str]:
-    """Routing functions and calls can name other queues than these."""
+    """Return the queues that settings and tasks name. Routing functions and calls can name others."""
     # A Broadcast queue is left out, because its name is random.
     queues_or_names = [
         app.conf.task_default_queue,
@@ -155,7 +155,7 @@ def declared_queues(app: Celery) -> set[str]:
 
 
 def static_routes(app: Celery) -> Iterator[object]:
-    """Leave out routing functions."""
+    """Yield the routes in `task_routes`, except routing functions."""
     setting = app.conf.task_routes
     routers = setting if isinstance(setting, list | tuple) else [setting]
     for router in routers:

@@ -26,7 +26,7 @@ from orbit_sdk.worker.supervision.supervisor import BEAT_FORMAT, PULSE_VARIABLE,
 from orbit_sdk.worker.worker import Worker
 
 SIGNAL_AGAIN_SECONDS = 1.0
-LEFTOVER_SECONDS = 5.0
+LEFTOVER_SECONDS = 5.0  # how long the exit waits for threads that tasks left behind
 
 
 class SupervisedProcess:

@@ -1,7 +1,7 @@
 """Keeps a task from repeating work whose record was lost when the database was restored from a backup.
 
 A marked task that must not run twice becomes UNKNOWN. One that is safe to repeat runs again. Orbit cannot know
-beforehand whether it has steps or children that must not run twice, so it asks about each when the task reaches it.
+beforehand whether it has steps or children that must not run twice, so it checks each when the task reaches it.
 """
 
 from typing import Final
@@ -33,6 +33,7 @@ def restore_error(step_details: str | None = None) -> str:
 
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
+    """Leaves a marked task to be reconciled. `step_details` names its open step, if any."""
     if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
         return  # That record is in the project's database, so it also shows whether the task ran after the backup.
     was_unknown = row.state is TaskState.UNKNOWN
@@ -47,6 +48,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)
     if row.steps == Steps.OPEN:
+        # This asks only the open step's reconcile function, if it has one.
         inquiry_rows.open_if_declared(ledger.tx, row, UNDECLARED)
     else:
         inquiry_rows.open_inquiry(ledger.tx, row, InquiryKind.RESTORED)
@@ -72,6 +74,7 @@ def _is_looking_for_completion_record(row: TaskRow) -> bool:
 
 
 def must_not_start(row: TaskRow) -> bool:
+    """Whether a task that comes due for its first attempt is marked, and is not safe to repeat."""
     return row.may_have_run and row.retry_mode == RetryMode.NEVER and not row.attempts
 
 

@@ -132,8 +132,8 @@ def loss_report(
     options = submission_options(app.tasks[ctx.task.handler])
     may_repeat = has_safe_policy(options) or (options.atomic and options.retry is None)
     repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
-    # The task can run again, but the killed child's last statement may still be running, so it waits as long as a
-    # lease. An `exclusive` task cannot wait, because that would free its key.
+    # The task can run again, but the killed child's last statement may still be running, so it waits for one
+    # lease period. An `exclusive` task cannot wait, because that would free its key.
     if was_running and repeats_after_shutdown and not ctx.task.exclusive:
         _requeue(ctx)
         ctx.log.warning("%s; trying again in %d s", message, attempt.lease_seconds)

@@ -1,7 +1,7 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
 If a developer connects to the database of a real deployment, the development server must not run its tasks. Every other
-server leaves a *mark* there, a `NodeDatabase` row or a stored fingerprint, which makes the outbox *shared*. The
+server leaves a *mark* there, a `NodeDatabase` row or a fingerprint (`copies.py`), which makes the outbox *shared*. The
 development server then takes only entries whose destination has the suffix DEVELOPMENT. The *marker file* in `.orbit`
 tells the developer's web processes to add it.
 """
@@ -83,6 +83,7 @@ class DevelopmentGuard(ProjectGuard):
         self._destination = destination_of(alias)
 
     def choose_entries(self) -> None:
+        """Switch to the development destination if the outbox is shared."""
         if _is_migrated(self._using) and self._is_shared() and not self.is_copy():
             shared_outbox_marker().parent.mkdir(exist_ok=True)
             shared_outbox_marker().touch()
@@ -142,13 +143,13 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        # No fingerprint is stored, because it would count as a mark.
+        """Check for `require_original` without storing a fingerprint, which would count as a mark."""
         objection = self.objection()
         if objection:
             raise ConfigError(objection)
 
     def _marks(self) -> list[QuerySet[Model]]:
-        """Backends that name their own servers have other destinations, so their marks do not count.
+        """Return the marks, except those of backends that name their own servers, which have other destinations.
 
         The fingerprint does not say who stored it, so it counts only if there is no such backend.
         """

@@ -106,7 +106,7 @@ def prepare_to_fork() -> None:
 
 
 class ForkedProcess:
-    """Its exit code stays unknown if the template has died."""
+    """The worker's handle on a child. Its exit code stays unknown if the template has died."""
 
     def __init__(self, pid: int, channel: Connection) -> None:
         self.pid = pid

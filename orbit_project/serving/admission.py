@@ -73,23 +73,23 @@ class _Account:
 
     caller: str
     is_tenant: bool
-    seconds: float = 0.0
-    admitted: float = 0.0
+    seconds: float = 0.0  # processor time
+    admitted: float = 0.0  # jobs that the throttle has let through
     done: float = 0.0  # jobs that have finished in threads
     idle_checks: int = 0
-    flooding_checks: int = 0
+    flooding_checks: int = 0  # for how many more checks the caller counts as flooding
     next_at: float = -math.inf
     # The jobs of each kind, with their bodies' sizes. The kind that is next comes first.
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)
-    timer: asyncio.TimerHandle | None = None
-    is_reported: bool = False
+    timer: asyncio.TimerHandle | None = None  # releases the next waiting job
+    is_reported: bool = False  # whether its throttling was logged in this overload
 
     def is_within(self, share: float) -> bool:
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float, load: Load) -> None:
-        """Charges a job's average cost in advance, by moving `next_at`, the earliest start of the next job. A flood
-        could start before the first real cost is known.
+        """Charges a job's average cost by moving `next_at`, the earliest start of the next job. It charges in
+        advance, because a whole flood of jobs could start before the first one's real cost is known.
         """
         if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS  # Its refusals come out of its share.

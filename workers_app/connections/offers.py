@@ -65,7 +65,7 @@ class Offers:
         self._is_strict = self.claimant.policy is Policy.STRICT
         self._starts_on_offer = hello.start_on_offer
         self._is_stopped = False
-        self._stalls_at = 0
+        self._stalls_at = 0  # when the worker stalls, unless it finishes another task
         self._unsent = OfferQueue(send=self._send_offer, must_wait=self._must_wait, on_stopped=self.request_tasks)
         self._background = Background()
 
@@ -128,7 +128,9 @@ class Offers:
 
     @property
     def starter_for_claims(self) -> Starter | None:
-        """The worker, if a claim may start attempts for it. For a silent one, each offer could use up an attempt."""
+        """The worker, if a claim may start attempts for it. A silent one is excluded, because it may be down, and each
+        offer would then use up an attempt.
+        """
         # Under STRICT, a task that waits for a slot must be able to yield.
         may_have_to_yield = self._is_strict and bool(self.reserve or self.capacity.normal_reserved_slots)
         may_start = self._starts_on_offer and not self.is_worker_silent and not may_have_to_yield
@@ -152,14 +154,13 @@ class Offers:
             if attempt is not None and attempt.is_running and attempt.is_delivered:
                 attempt.stage = Stage.REPORTED
             if item.snooze is not None and item.snooze.hold is not None:
-                self.withdraw_withheld()
+                self.withdraw_withheld()  # The new hold may cover these tasks.
         self._unsent.start_sending()
 
     def _must_wait(self, offer: Offer) -> bool:
         if not self._owned.suiting_unsafe_starts:
             return False
-        # Offers also wait until a withdrawn unsafe start is released, or a later one would overtake it (see
-        # `OfferQueue`).
+        # No offer may overtake a withdrawn unsafe start until that is released (see `OfferQueue`).
         if any(attempt.stage is Stage.WITHDRAWN and attempt.is_unsafe_start for attempt in self._owned):
             return True
         attempt = self._owned.get(offer.task.attempt_id or "")
@@ -285,8 +286,8 @@ def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
 class OfferQueue:
     """The unsent offers. `on_stopped` is called whenever sending stops, even after an error.
 
-    An offer that `must_wait` keeps back all those behind it. If this server dies, the resuming worker infers from the
-    greatest ID that it has received which offers it never got.
+    An offer that `must_wait` keeps back all those behind it, because offers must arrive in order. If this server dies,
+    the resuming worker infers from the greatest ID that it has received which offers it never got.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Cancels the tasks that match a filter, in two passes and page by page, for the HTTP API.
 
-Every function here is safe to repeat. A returned position of None means that nothing remains. `cancel_on_arrival`
-stores a standing cancel.
+Every function here is safe to repeat. `wanted` is the filter, and `rest` is the position at which to continue, or None
+if nothing remains. `cancel_on_arrival` stores a standing cancel.
 
 Calls with one unique key or debounce key *share* a task, but have their own tags and parents. A filter on those
 *withdraws* only the matching calls, and the task stays if others want it.
@@ -130,7 +130,7 @@ def _cancel_next(
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
-        # The time ran out, so the next page begins before this task. Unless it was canceled, it is counted then.
+        # The next page begins before this task. Unless it was canceled, it matches again, and is counted then.
         if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):
             done.outcomes[task_id] = Outcome.UNFINISHED
     return done, start._replace(after=handled[-1] if handled else start.after)
@@ -203,7 +203,7 @@ def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, 
     if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
         return
     if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)
+        queues.get(principal, wanted.queue_id)  # This only checks that the principal may see the queue.
     standing = standing_cancels.StandingCancel(before, _criteria(principal, wanted), cancel.actor, cancel.reason)
     standing_cancels.store([principal.namespace_id], standing)
 

@@ -29,7 +29,7 @@ class Cycle(NamedTuple):
 
 
 def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cycle:
-    """`request.limit` includes the slots that the finishes free.
+    """Commits the items as `attempts.move` does, and claims. `request.limit` includes the slots that the finishes free.
 
     If starts fail together with other items, this raises, and the caller retries each kind separately.
     """
@@ -49,7 +49,7 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
         if _mixes_starts_with_others(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         log_fallback("dispatch cycle", error)
-        return run_cycle(items)
+        return run_cycle(items)  # The claim is given up.
     attempts.pass_crash_points(items, "committed")
     if cycle.claimed is not None:
         claims.committed(cycle.claimed)
@@ -78,11 +78,12 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
             claimed = _claim(ledger, batch, request, first_read, items, results)
         starting.flush_and_spend(ledger, batch)
         if claimed is not None:
-            claims.confirm(tx, claimed)
+            claims.confirm(tx, claimed)  # This checks the start rates again.
         attempts.pass_crash_points(items, "before_commit")
         return Cycle(results, claimed)
 
     def verify(unconfirmed: Cycle) -> Cycle:
+        """After a COMMIT without a reply, repeats the items, which is safe, and looks up which offers exist."""
         results = attempts.move(items, wait=False)
         if unconfirmed.claimed is None:
             return Cycle(results, None)
@@ -94,6 +95,7 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
 def _lock_and_read_for_claim(
     tx: Tx, items: Sequence[Item], request: ClaimRequest
 ) -> tuple[StartBatch, FirstRead | None]:
+    """Locks the items' tasks. The same round trip reads the claim's limits and, if possible, its first candidates."""
     first_read = None if _may_advance_sequence(items) else plan_first_read(tx, request)
     limits_query = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
     if first_read is None:

@@ -6,7 +6,9 @@ only from certain queues and handlers, so that many are opened in each *group* w
 
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be opened is
-skipped, the key gets a `recheck_at`, and a sweep calls `recheck`. The column `held` counts the permits in use.
+skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
+
+A `resource_ref` is the ID of a key's row. Its column `held`, unlike the lane HELD, counts the permits in use.
 """
 
 from collections import defaultdict
@@ -42,6 +44,8 @@ class Opened(NamedTuple):
 
 
 class Changes:
+    """A transaction's changes, by key: to the permits in use (`held`), and to the waiters of `groups`."""
+
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)
         # The part of `held` that may exceed the limit: a task that becomes UNKNOWN may still be running.

@@ -81,7 +81,7 @@ class TreeWalk:
         self._roots = roots
 
     def generations(self, canceled_root_ids: Collection[str]) -> Iterator[list[Member]]:
-        """Reads a generation only after the caller has handled the previous one."""
+        """Yields the descendants. It reads a generation only after the caller has handled the previous one."""
         parents = {task_id: task_id for task_id in self._roots} | self._continued_originals()
         # A canceled root may be a debounced call whose work a newer task has taken over.
         merge_ids = merged_calls.merge_ids(canceled_root_ids)
@@ -141,9 +141,11 @@ class TreeWalk:
                 if member.replayed_as and self._roots[member.root_id].follows_replays:
                     by_id[member.replayed_as] = member.root_id
             if is_whole and has_met_ended_task and not parents and not by_id:
+                # Retention may have deleted an ended task before the walk read its children.
                 by_id, has_met_ended_task = self._relinked(seen), False
 
     def _continued_originals(self) -> dict[str, str]:
+        """Returns the originals from which the roots have inherited children, which are still linked to those."""
         originals: dict[str, str] = {}
         for batch in in_batches([task_id for task_id, root in self._roots.items() if root.follows_replays]):
             replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)

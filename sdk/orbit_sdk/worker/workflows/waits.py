@@ -30,7 +30,7 @@ NO_DEFAULT: Any = object()  # Without a `default`, a timeout raises.
 class Waits:
     def __init__(self, task: OfferedTask, journal: Journal, now: Callable[[], datetime]) -> None:
         self.pending: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
-        # The server woke the task no earlier than this, whatever the local clock says.
+        # When this attempt became due. The server's clock has passed this time, whatever the local clock says.
         self.woken_at = task.available_at
         self._journal = journal
         self._now = now
@@ -38,7 +38,7 @@ class Waits:
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         # A short sleep needs no record, but a deadline from an earlier attempt still applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
-            # When resuming, an earlier attempt may have passed this sleep, so it is not new work.
+            # While the attempt may still be repeating an earlier one's path, this sleep does not count as new.
             if not self._journal.is_resuming:
                 admit()
             yield Call(pause, (max(0.0, seconds),))
@@ -79,7 +79,7 @@ class Waits:
 
 
 class SignalWaits:
-    """A `scope` identifies the call of the step that a wait is in, if any."""
+    """Waits for signals. A `scope` identifies the call of the step that a wait is in, if any."""
 
     def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
         self._journal = journal
@@ -96,7 +96,7 @@ class SignalWaits:
             raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
         self._has_timed_out[key] = False
         self._numbers[key, scope] += 1
-        # A wait inside a skipped step may have used the signal's name. Its timeout must not count for this wait.
+        # A wait inside a skipped step may have timed out under the signal's name. This wait then gets a numbered name.
         first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
         is_first_for_one_signal = len(signals) == 1 and is_first
         if is_first_for_one_signal and not step_codec.is_timeout_in_other_step(first_timeout, scope):

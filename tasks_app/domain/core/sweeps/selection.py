@@ -50,7 +50,7 @@ class BatchSelector:
         self.next_due_at = math.inf  # the first of those times that is still ahead, in monotonic seconds
 
     def next_batch(self, load: Load) -> Batch:
-        """Also wakes this server's workers for tasks that have become due, in case another server sweeps them."""
+        """Reads an equal share of due tasks for each application whose turn it is."""
         skipped = self._tasks_to_skip()
         skipped_applications = self._failing_applications.skipped()
         with reading() as tx:
@@ -72,7 +72,7 @@ class BatchSelector:
         return Batch(due, more=reached_a_limit or len(selected) < len(waiting))
 
     def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
-        """They are tried after the others."""
+        """Splits a batch, so that tasks that failed before are tried last, and separately for each application."""
         healthy: list[DueTask] = []
         failed_by_application: dict[str, list[DueTask]] = defaultdict(list)
         for task in due:
@@ -115,7 +115,7 @@ class BatchSelector:
         return chosen
 
     def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
-        """Also notes in `expected` the applications whose tasks are nearly due.
+        """Returns the applications with due tasks. `expected` also gets those whose tasks are nearly due.
 
         Another server may make such a task READY, which writes no event. So once the expected time has come, this
         server wakes its own workers in any case.

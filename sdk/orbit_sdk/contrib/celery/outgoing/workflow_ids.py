@@ -41,7 +41,7 @@ def key_of(message: Message) -> str | None:
     task_id, key = _sending.get() or (None, None)
     if task_id == message.id:
         return key
-    # The caller or a canvas has chosen the ID. Outside a canvas, another ID makes another call.
+    # The caller or a canvas has chosen the ID. Outside a canvas, that ID counts as one of the call's arguments.
     return workflow_calls.next_key(message.task_name, _canvas.get() or (message.id, message.body))
 
 
@@ -61,7 +61,10 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _sending_repeatably(apply_async: Callable[..., Any]) -> Callable[..., Any]:
-    """A chord's header keeps a random ID, because the result backend would reset or refuse a second counter for it."""
+    """Wrap a canvas's `apply_async`, so that the canvas gets the same IDs in every attempt.
+
+    A chord's header keeps a random ID, because the result backend would reset or refuse a second counter for it.
+    """
 
     @wraps(apply_async)
     def send(canvas: Signature, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
@@ -87,6 +90,7 @@ def _freezing_repeatably(freeze: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _next_id(signature: Signature) -> str | None:
+    """Return the ID for a part of the canvas that a workflow is sending, or None at any other time."""
     canvas = _canvas.get()
     key = canvas and workflow_calls.next_key(f"ID of {signature.task}", canvas)
     return _id_of(key) if key else None
@@ -105,7 +109,7 @@ def _content(value: object) -> object:
 
 
 def _all_or_nothing() -> AbstractContextManager[None]:
-    """A chord would never finish if two attempts each sent a part of it."""
+    """Return the transaction for a canvas. A chord would never finish if two attempts each sent a part of it."""
     from django.db import transaction  # This module is imported without Django too.
 
     from orbit_sdk.contrib.django.outbox import entries

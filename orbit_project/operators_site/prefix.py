@@ -39,7 +39,7 @@ def apply_prefix(request: HttpRequest, prefix: str) -> None:
 
 
 class PrefixMiddleware:
-    """The server has put a proxy's prefix into SCRIPT_NAME."""
+    """Applies the proxy's prefix, which the server has put into SCRIPT_NAME."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
@@ -67,7 +67,7 @@ class PrefixMiddleware:
 
 
 def set_language(request: HttpRequest) -> HttpResponse:
-    """Without a `Referer`, Django's view redirects to `/`, which is outside the prefix."""
+    """Wraps Django's view, which redirects to `/`, outside the prefix, if there is no `Referer`."""
     response = i18n.set_language(request)
     if response.get("Location") == "/":
         response["Location"] = quote(get_script_prefix())
@@ -87,6 +87,7 @@ class PrefixedStaticStorage(StaticFilesStorage):
 
 
 def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], HttpResponse], prefix: str) -> HttpResponse:
+    """Calls `respond`, translating cookie names between the client's and the settings'."""
     is_forwarded = request.path_info.startswith("/admin/") and logins.HEADER in request.headers
     if not (is_forwarded or prefix):
         return respond(request)

@@ -148,6 +148,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
     columns += ["has_earlier_doubt", "restored_at", "last__started_at"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
     annotated = annotated.annotate(loss=Case(When(last__state=AttemptState.LOST, then=F("last__error"))))
+    # An *earlier doubt* is an UNKNOWN state in a restored backup.
     annotated = annotated.annotate(has_earlier_doubt=Case(When(HAS_EARLIER_DOUBT, then=True), default=False))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:
@@ -269,7 +270,7 @@ def _require_suitable(task: Task, decision: Decision) -> None:
 def _has_reported_success(task: Task) -> bool:
     """Only the task's page shows a late report, so the operator may not have seen it."""
     reports = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).values_list("late_report", flat=True)
-    # `parse_int=str` is needed because a result may have more digits than `int` accepts.
+    # A result may have more digits than `int` accepts.
     return any(json.loads(report, parse_int=str)["outcome"] == Report.SUCCEEDED.value for report in reports if report)
 
 

@@ -20,7 +20,7 @@ from tasks_app.databases.transactions import DATABASE
 from tasks_app.observability import telemetry
 
 logger = logging.getLogger(__name__)
-DUE_SOON_US = 1_000_000  # The periodic sweeps find a later task in time.
+DUE_SOON_US = 1_000_000  # Tasks that are due later are left to the sweeps.
 
 # For this long after a notification, the process sends no other. A notified server keeps polling for longer than that,
 # so it also finds the events that were not announced.
@@ -78,7 +78,7 @@ def publish(*hints: Hint) -> None:
 
 
 class Announcer:
-    """It has no lock, because a race costs only one more notification."""
+    """Sends announcements at a limited rate. It has no lock, because a race costs only one more notification."""
 
     def __init__(self) -> None:
         self._send: Callable[[], None] = _send_on_own_connection
@@ -86,6 +86,7 @@ class Announcer:
 
     def announce(self, *, adds_work: bool) -> None:
         now = time.monotonic()
+        # `_work_silent_until` may run ahead of the clock, which allows a burst.
         silent_until = self._work_silent_until - WORK_BURST_SECONDS if adds_work else self._silent_until
         if now < silent_until or not settings.ORBIT.database_notify:
             return

@@ -2,7 +2,7 @@
 
 Daphne would buffer any body, and wait for slow clients indefinitely. A complete `OrbitRequest` is the exchange that the
 front answers. A large response is *spooled*: sent from a temporary file. If it is *streamed*, a thread is still
-appending to that file.
+appending to that file. The transport is Orbit's own, from `event_loop.py`.
 """
 
 import re
@@ -50,7 +50,7 @@ class HttpServer(Protocol):
 
 
 class OrbitRequest(http.Request):
-    """It belongs to the event loop's thread, but any thread may read `gone`."""
+    """One request, used only in the event loop's thread. Any thread may read `gone`."""
 
     head: Head
     body: bytes
@@ -105,7 +105,7 @@ class OrbitRequest(http.Request):
             self.respond(refusal)
         else:
             self.server.exchanges.add(self)
-            self.server.front(self)  # `respond`, `refuse` or `fail` is called now or later.
+            self.server.front(self)  # It may respond later.
 
     def drop_body(self) -> None:
         """Frees the body early, for a request whose refusal is delayed."""
@@ -117,7 +117,7 @@ class OrbitRequest(http.Request):
         self._body_bytes = 0
 
     def identify(self, owner: TokenOwner | None) -> str:
-        """Returns the caller's key."""
+        """Keeps the token's owner for the access log, and returns the caller's key."""
         self._owner = owner
         return self.head.caller.address if owner is None else owner.application_id
 
@@ -130,7 +130,7 @@ class OrbitRequest(http.Request):
         self._gone_callbacks.append(callback)
 
     def fail(self, error: BaseException) -> None:
-        """A streamed response is aborted, so that it does not look complete."""
+        """Responds with 500, or aborts a streamed response so that it does not look complete."""
         internal = Refusal(500, Internal(), close=False)
         telemetry.front_failed(error, request_id=self._response_headers.get("X-Request-Id", internal.request_id))
         if self._is_file_growing and not self.gone:
@@ -139,6 +139,7 @@ class OrbitRequest(http.Request):
             self.respond(internal)
 
     def refuse(self, refusal: Refusal) -> None:
+        """Refuses a complete request, unlike `OrbitChannel.refuse`."""
         telemetry.count_refusal(refusal)
         self.respond(refusal)
 
@@ -353,6 +354,7 @@ class OrbitChannel(http.HTTPChannel):
             super()._send100Continue()
 
     def check(self, now: float) -> None:
+        """Enforces the time limits. The server calls this periodically."""
         if self.is_write_paused and now - self._paused_at > server_limits.UNREAD_RESPONSE_SECONDS:
             self.transport.abortConnection()
         elif self._deadline is not None and now > self._deadline:

@@ -1,7 +1,7 @@
 """The blocking client's I/O. `AsyncOrbitClient` has an async twin of each method here.
 
-`_drive` runs a script, and `_items` follows the pages of a list. The rest serves the endless feed of events:
-`_items_through_outages` polls it, `_pushed_items` reads it from a WebSocket, and `_from_now` fixes its start.
+`_items_through_outages` polls the feed of events, `_pushed_items` reads it from a WebSocket, and `_from_now` fixes its
+start.
 """
 
 import time
@@ -95,7 +95,7 @@ class BlockingBase(BaseClient[Transport]):
 
     def _from_now(self, items_after: Callable[[str], Iterator[T]], *, with_operations: bool = False) -> Iterator[T]:
         page = self._drive(subscriptions.read_now(self._close_detector()))
-        # Status changes of operations that nobody has read yet would come after the cursor, so a time is used.
+        # Operations' status changes are numbered only when read, so only a time can skip the old ones.
         return items_after(subscriptions.time_before(page, 0) if with_operations else page.next_cursor)
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:

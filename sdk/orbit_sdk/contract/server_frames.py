@@ -1,7 +1,9 @@
 """Declares the messages that the server sends to workers (`orbit.worker.v1`).
 
 The server encodes them, the SDK decodes them, and the published schema is derived from them. A newer server may add
-members and reasons, so decoding checks only the JSON types.
+members and reasons, so decoding checks only the JSON types. The other constraints serve only the schema.
+
+docs/reference/worker-protocol.md explains the terms.
 """
 
 from enum import StrEnum
@@ -50,7 +52,7 @@ class _Frame(_Part, tag_field="type", tag=str.lower): ...
 
 
 class Reply(_Frame):
-    re: Seq
+    re: Seq  # the `seq` that this answers
 
 
 # -- The session
@@ -68,7 +70,7 @@ class Welcome(_Frame):
     session_id: UncheckedId
     node_id: str
     server_time: _Instant
-    scan_cycle_ms: _Positive
+    scan_cycle_ms: _Positive  # how often the server polls for tasks
     reservation_ms: _Positive
     lease_ms: _Positive
     max_message_bytes: _Positive
@@ -93,14 +95,14 @@ class Resized(Reply):
     capacity: Capacity
 
 
-class Draining(Reply):
+class Draining(Reply):  # answers the worker's own `drain`
     running: Annotated[int, published(minimum=0)]
 
 
-class Drained(_Frame): ...
+class Drained(_Frame): ...  # follows `Draining`, once the worker owns no attempts
 
 
-class NodeDrain(_Frame, tag="drain"): ...
+class NodeDrain(_Frame, tag="drain"): ...  # asks the worker to drain and reconnect
 
 
 class NodeError(_Frame, tag="error"):
@@ -134,14 +136,15 @@ class OfferedTask(_Part, kw_only=True):
     resource_key: Omittable[Name] = None
     parent_task_id: Omittable[UncheckedId] = None
     traceparent: Omittable[str] = None
-    origin: Omittable[str] = None
-    first_task_id: Omittable[UncheckedId] = None
+    origin: Omittable[str] = None  # identifies the task's work across replays and restores
+    first_task_id: Omittable[UncheckedId] = None  # for a replay, the task whose work it continues
     sequence_key: Omittable[Name] = None
     tags: Omittable[list[Name]] = None
     sensitive: Omittable[Annotated[_True, doc("Keep the payload out of logs, errors and progress messages.")]] = None
     repeatable: Omittable[Annotated[_True, doc("The retry mode is SAFE: a lost lease can start another attempt.")]] = (
         None
     )
+    # The task has a resource, unique or debounce key.
     exclusive: Omittable[Annotated[_True, doc("A key forbids other tasks to run beside this one.")]] = None
     payload: Annotated[AnyJson, doc("Any JSON value. Numbers are preserved exactly as submitted.")]
 
@@ -169,7 +172,7 @@ class Cancel(_Frame):
     reason: Annotated[str, choice(CancelReason)]
 
 
-# -- The results of items
+# -- The results of items (see `worker_frames.py`)
 
 
 class _RecordedStep(_Part, tag_field="state"):
@@ -276,6 +279,7 @@ class InquiriesDue(_Frame, tag="inquiries_due"): ...
 
 class Inquiry(_Part):
     inquiry_id: UncheckedId
+    # Did the task, its open step or its transaction take effect?
     kind: Annotated[str, choice(("TASK", "STEP", "ATOMIC"))]
     fencing_token: Annotated[str, published(pattern="^[0-9]{1,19}$"), doc("The task's latest token.")]
     task: OfferedTask
@@ -289,6 +293,7 @@ class Inquired(Reply):
 
 
 class Answered(Reply):
+    # Unlike RECORDED, COMMITTED has decided the task.
     status: Annotated[str, choice(("COMMITTED", "RECORDED", "LOST", "INVALID"))]
     state: Omittable[_State] = None
     revision: Omittable[Decimal] = None

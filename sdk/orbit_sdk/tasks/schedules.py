@@ -69,7 +69,7 @@ class TaskPlan:
         return replace(self.task, debounce=None, sensitive=False)
 
     def definition(self, client: OrbitClient) -> dict[str, Any]:
-        """Runs may overlap. With `overlap="SKIP"`, one task with an unknown outcome would stop the schedule."""
+        """Return the plan for the API. Its runs may overlap, or one UNKNOWN task would stop the schedule."""
         return client.plan_definition(self.run, **self.times)
 
 
@@ -205,7 +205,7 @@ class ScheduleSync:
 
 
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
-    """The versions of a task share one document. If their queues differ, its schedules stay where they are."""
+    """Describe each task once for all its versions. If their queues differ, omit the queue, so no plan is moved."""
     documents: dict[str, dict[str, Any]] = {}
     for task in tasks:
         document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})

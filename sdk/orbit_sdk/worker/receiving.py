@@ -96,6 +96,7 @@ class ActiveAttempts:
                 self._runners.threads.retire_one()
 
     def report_known_outcomes(self, now: float, drain_ends_at: float) -> None:
+        """Report the outcomes that have waited long enough for their observers."""
         for attempt, outcome in self.lingering.take_due(now, drain_ends_at):
             was_stuck = self._report(attempt, outcome())
             # `abandon` has already replaced the thread of a stuck handler.
@@ -227,7 +228,7 @@ class ContextFactory:
 
 
 class Inbox:
-    """Calls `on_wake` in the event loop in which it is created, once for everything that has arrived by then."""
+    """Passes handlers' reports to the event loop that created it. One call of `on_wake` serves all that are waiting."""
 
     def __init__(self, protocol: WorkerProtocol, on_wake: Callable[[], None]) -> None:
         self._protocol = protocol

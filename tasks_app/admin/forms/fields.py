@@ -1,4 +1,4 @@
-"""Form fields with the theme's widgets, and the fields that several forms share, such as durations."""
+"""Shared form fields, with the theme's widgets."""
 
 import json
 import re

@@ -45,7 +45,7 @@ class Criteria(NamedTuple):
     queue_ids: Sequence[str] | None = None
     states: Sequence[str] | None = None
     handler: str | None = None
-    handler_label: str | None = None
+    handler_label: str | None = None  # "handler" or "handler@version"
     priorities: Sequence[int] | None = None
     resource_key: str | None = None
     fairness_key: str | None = None
@@ -53,6 +53,7 @@ class Criteria(NamedTuple):
     tag: str | None = None
 
     def matches(self, task: TaskView) -> bool:
+        """Leaves `states` and `enqueued_from` to `StandingCancel.covers`."""
         return (
             (self.queue_ids is None or task.queue_id in self.queue_ids)
             and self.handler in (None, task.handler)
@@ -90,6 +91,7 @@ class StandingCancel(NamedTuple):
     def apply(self, ledger: Ledger, new_task: TaskRow) -> None:
         data = {"reason": self.reason} if self.reason else None
         ledger.move(new_task, TaskState.CANCELED, event=EventType.CANCELED, data=data)
+        # `move` has raised the revision.
         ledger.write_audit(self.actor, "task.cancel", new_task, revision=new_task.revision - 1, reason=self.reason)
 
 
@@ -190,6 +192,7 @@ def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids:
 
 
 def _keys_caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, keys: Mapping[str, str]) -> set[str]:
+    """Like `caused_by_cancel`, given each task's idempotency key."""
     causes = {task_id: cause_in(key) for task_id, key in keys.items()}
     canceled = with_ids(Task, set(causes.values()) - {None}).filter(_WAS_CANCELED, namespace_id__in=namespace_ids)
     views = reads.summaries(list(canceled.values_list("task_id", flat=True)))

@@ -26,7 +26,6 @@ _JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {PAUS
 
 _COLUMNS = ("max_running", "running", "start_rate_starts", "start_rate_per_ms", "start_level", "start_level_at")
 
-# In SQL, `q` is `orbit_queue` and `a` is `orbit_application`.
 GATE_COLUMNS = ", ".join(f"{alias}.{column}" for alias in ("q", "a") for column in _COLUMNS)
 # The SQL form of "not paused, and neither gate `is_full`". It ignores start rates.
 HAS_FREE_PERMIT_SQL = (
@@ -112,7 +111,7 @@ class Gate(NamedTuple):
 
     @property
     def free_permits(self) -> int | None:
-        """It is None without a limit, and negative above one."""
+        """None if there is no limit, and negative if the limit is exceeded."""
         return None if self.max_running is None else self.max_running - self.running
 
     @property

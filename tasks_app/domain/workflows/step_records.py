@@ -225,6 +225,7 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Activity | None:
 
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
+    """Returns the parsed result if it may be that of a sleep, signal wait or gather, or else {}."""
     if step.begun_at is not None:
         return {}
     text = step.result or ""

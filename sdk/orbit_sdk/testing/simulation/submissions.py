@@ -46,7 +46,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """`document` may have numbers as `Literal` text."""
+    """Check `document`, which may have numbers as `Literal` text, and add the defaults."""
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
         request = decode(encode(declared).decode(), TaskRequest)
@@ -124,7 +124,7 @@ def new_task(
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
-    """`replaced` is the waiting task of the same debounce group, and `in_outbox` the time that the call spent there."""
+    """Build the row. `replaced` is the debounce group's waiting task, and `in_outbox` the call's time in an outbox."""
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
     # A task that replaces one that was already due keeps the group's place in the queue.
@@ -190,14 +190,13 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    # A replay keeps any attempts that an operator's RETRY has added.
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
-        # The replay must not inherit the attempts that waits have added to `max_attempts`.
+        # The replay keeps the attempts that an operator's RETRY has added, but not those that waits have added.
         document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
     inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
     return {**document, **without_none(inherited), "replayed_from": source.task_id}

@@ -10,12 +10,12 @@ from orbit_sdk.worker.running.execution import KnownOutcome
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, LeaseClock, elapsed
 
-GRACE_SECONDS = 5.0
+GRACE_SECONDS = 5.0  # A handler is stuck if it still runs this long after its attempt has ended.
 AFTER_TIMEOUT_SECONDS = 60.0
 # A deadline says nothing about how long the function takes, and it may have started just before it.
 AFTER_DEADLINE_SECONDS = 600.0
 
-WAIT_SECONDS = 1.0
+WAIT_SECONDS = 1.0  # An outcome waits this long for its observers.
 # The manual promises that a project's signal receivers run before the report, so an outcome waits longer for them.
 RECEIVERS_SECONDS = 30.0
 REPORT_SECONDS = 3.0  # An outcome stops waiting this long before its lease or the drain ends.
@@ -61,10 +61,11 @@ class StuckHandlers:
         return None
 
     def newly_stuck(self, now: float) -> list[Attempt]:
-        """A lease that has expired only by the worker's clock is not `lost`: the server may still accept the result."""
+        """Mark the handlers whose grace period is over as stuck, and return their attempts."""
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:
+                # A lease that has expired only by the worker's clock is not `lost`: the server may accept the result.
                 has_ended = (attempt.lost and not attempt.outlives_lease) or now >= attempt.hard_deadline
                 if has_ended:
                     self._watched[attempt] = now
@@ -84,7 +85,7 @@ class LingeringAttempts:
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
-        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
+        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}  # with the time at which to report it
         self._reported_at: dict[Attempt, float] = {}
 
     def __len__(self) -> int:

@@ -59,7 +59,7 @@ class ProcessExit:
         return self._is_command and bool(self._running_reporters()) and _WAITER.exists()
 
     def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
-        """If the reporter cannot be started, the attempts' leases expire."""
+        """Start the reporter for the unfinished attempts. If that fails, their leases expire."""
         messages = protocol.messages_after_exit()
         # A frozen program, as from PyInstaller, has no interpreter with which to start the reporter.
         if not messages or os.name != "posix" or getattr(sys, "frozen", False):
@@ -120,7 +120,7 @@ class ProcessExit:
         before_joining_threads(leave)
 
     def _become_waiter(self, *, status: int = 1, command: Sequence[str] = ()) -> None:
-        """Returns only if there is nothing to wait for, or the waiter cannot be started."""
+        """Replace this process with the waiter, unless there is nothing to wait for or it cannot be started."""
         if not self.awaits_reports:
             return
         with suppress(OSError):  # The reporter then works without the waiter, for as long as it can.

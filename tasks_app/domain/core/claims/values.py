@@ -56,8 +56,8 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 class UnsafeStarts:
     """Lets one claim make up to `limit` unsafe starts.
 
-    `tasks` also has those of a transaction that was rolled back or never answered. The caller must release what the
-    claim does not offer, because an expired lease would make it UNKNOWN.
+    `tasks` collects every admitted task, even if its transaction is rolled back or its COMMIT gets no reply. The caller
+    must release those that the claim does not offer, because an expired lease would make them UNKNOWN.
     """
 
     limit: int
@@ -120,8 +120,8 @@ class ClaimOutcome:
     offers: tuple[Offer, ...]
     reason: EmptyReason | None = None  # ignore it if there are offers
     retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
-    may_have_more: bool = False
+    may_have_more: bool = False  # the search stopped early, so another claim may find tasks
     needs_free_slot: bool = False
-    left_to_others: bool = False
+    left_to_others: bool = False  # `share` has left some tasks to other workers
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
-    has_start_rate: bool = False
+    has_start_rate: bool = False  # the rates must be checked again before the commit

@@ -1,11 +1,10 @@
 """Accepts submitted tasks, singly or in a batch with one verdict for each item.
 
 Every task is created here, whether it comes from a submit, a batch, a replay or a plan. The caller gets a receipt only
-after the commit. Nothing is written for a refused submission. `Unavailable` means that the connection was lost during
-the commit, so the task may or may not exist.
+after the commit. Nothing is written for a refused submission. `Unavailable` means that the task may or may not exist,
+as when the connection was lost during the commit.
 
-A batch's items share transactions. If one fails, the remaining items are retried one by one to find the item that
-caused it.
+A batch's items share transactions. If one fails, the remaining items are retried singly to find the cause.
 """
 
 import time
@@ -47,6 +46,7 @@ from tasks_app.observability import telemetry
 
 __all__ = ["Accepted", "IfHeld", "Outcome", "Receipt", "Submission", "accept", "accept_some"]
 
+# Callers report this for NOT_ATTEMPTED.
 STOPPED_CODE: Final = "BATCH_STOPPED"
 STOPPED_MESSAGE: Final = "not tried in this request; send the item again with the same key and content"
 
@@ -67,7 +67,7 @@ def accept_some(
     can make it stop early. A database error is raised, because it says nothing about any single submission.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
-    with closing(ImmediateClaim()) as claim:
+    with closing(ImmediateClaim()) as claim:  # It reserves new tasks for a waiting worker.
         try:
             outcomes = _accept_with_retries(principal, candidates, hooks, claim)
         except CommitOutcomeUnknown:

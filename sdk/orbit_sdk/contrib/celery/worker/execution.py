@@ -50,7 +50,7 @@ CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
 
 
 def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) -> object:
-    """If an earlier attempt has stored its conclusion, only report that."""
+    """Run the task, unless an earlier attempt has stored a conclusion, and report."""
     with _waiting_out_errors(ctx):
         try:
             delivery = _start_delivery(task, ctx, payload)
@@ -135,14 +135,13 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
         raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
     ask_again_at = rate_limits.take_start(request.task)
     if ask_again_at is not None:
-        deliveries.end(
-            delivery, Conclusion(DeliveryState.WAITING)
-        )  # It is still due, so its queue's length includes it.
+        # Without `due_at`, the task stays due, so its queue's length includes it.
+        deliveries.end(delivery, Conclusion(DeliveryState.WAITING))
         raise Suspended(_until(ask_again_at), is_postponed=True)
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
-    """A revoke or a purge does not apply to a replay that was made later."""
+    """Whether a revoke or a purge applies. A later replay is exempt."""
     revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
     if revoked_at is None:
         return False
@@ -181,6 +180,7 @@ def _announce(request: Request) -> None:
 
 
 def _report(ctx: Context, conclusion: Conclusion, retry_of: Fail | None = None) -> object:
+    """Return the result, or raise Fail or Suspended. `retry_of` is a retry's cause."""
     if conclusion.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
         return conclusion.outcome
     if conclusion.state in (DeliveryState.REVOKED, DeliveryState.MOVED):
@@ -271,7 +271,7 @@ class Run(Trace):
         return conclusion
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """A failure to store STARTED or RETRY is only logged, because nothing depends on them."""
+        """Store the state STARTED or RETRY. A failure is only logged, because nothing depends on them."""
         connection = connections[entries.database()]
         try:
             # A savepoint keeps a failure from breaking the task's transaction.
@@ -343,7 +343,7 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """If all tries fail, the synchronizer later passes the outcome on to Celery."""
+        """Store the conclusion. If all tries fail, the synchronizer tells Celery later."""
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]
@@ -354,7 +354,7 @@ class Run(Trace):
             is_later_try = pause > 0
             if is_later_try:
                 time.sleep(pause)
-                # Nothing runs such a task again, and only this process knows how it ended, which is worth a long wait.
+                # Nothing runs a plain task again, and only this process knows how it ended, which is worth a long wait.
                 if lost_attempts.outlives_lease(self._request.task, self._ctx):
                     lost_attempts.wait_out_outage(ended_at)
             try:

@@ -221,9 +221,9 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 
 def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None:
-    """Give debounced entries their own IDs again, as `position`, but in the order of the calls.
+    """Assign the entries' sorted IDs to their `position`, in the order of the calls.
 
-    Orbit runs the last call of a debounce group, and the IDs themselves are in lock order.
+    Orbit runs the last call of a debounce group, but the IDs themselves are in lock order.
     """
     if len({entry.keys.debounce_group for entry in debounced}) == len(debounced):  # None compete.
         return
@@ -327,7 +327,7 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
 
 
 def store_schedule_change(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
-    """Store the change. `name` lacks the task's name, so that changes stay in order when the task is renamed."""
+    """Store the change. Unlike `change.name`, `name` lacks the task's name, so changes stay in order after a rename."""
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else outbox.encode_request(change.task)
     # The command concerns no task, so its reference is a digest that groups the changes of one schedule.

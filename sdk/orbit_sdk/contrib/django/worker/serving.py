@@ -65,7 +65,7 @@ class ProjectService:
         make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
-        """The backend converts Django's priorities for its POLICY option, whichever policy the namespace has."""
+        """Warn if the namespace's policy is not the POLICY option, for which the backend converts priorities."""
         credentials, assumed = self.client.credentials, self._tasks.backend.policy
         if credentials.policy in (None, assumed):
             return
@@ -116,7 +116,7 @@ class ProjectService:
             UnservedTasks(self.client, worker, self._alias).check_all,
             mail.send_next,
             mail.send_failures,
-            lambda: sum(RecordPruner(self.client).delete_batches()),  # `sum` runs the generator to its end.
+            lambda: sum(RecordPruner(self.client).delete_batches()),  # `sum` exhausts the generator.
             *updates,
             *(partial(library.wait_for_polls, self.client) for library in self._tasks.libraries),
             self._follow_ups(has_relay=has_relay).catch_up,

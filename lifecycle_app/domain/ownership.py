@@ -90,7 +90,7 @@ def retire_silent_nodes() -> None:
 
 @contextmanager
 def in_flight(operation_id: str) -> Iterator[None]:
-    """Keeps recovery from an operation that this process is working on."""
+    """Marks an operation as in progress, so that recovery skips it."""
     _in_flight.add(operation_id)
     try:
         yield

@@ -76,6 +76,7 @@ class Inquiry(models.Model):
     handler_ref = models.BigIntegerField(db_comment="the task's handler")
     kind = AsciiField(max_length=8, choices=InquiryKind.choices, db_comment="see InquiryKind in states.py")
     step = ExactTextField(max_length=128, null=True, db_comment="STEP: the name of the open step")
+    # This is unrelated to `Ending`.
     ending = AsciiField(max_length=9, null=True, db_comment="ATOMIC: the task's final state if nothing was committed")
     after_ms = models.BigIntegerField(db_comment="how long the attempt's external calls may take to arrive")
     opened_at = InstantField(db_comment="when the task became UNKNOWN")

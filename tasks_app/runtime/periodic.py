@@ -26,7 +26,7 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 # Under heavy overload, a loop with a backlog pauses after each batch, for the batch's duration times the ratio. The
 # maximum keeps the pause from delaying work that becomes due for other tenants.
 OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
-# Idleness expires after the longer of these, so that a caller that hangs cannot keep the loop idle forever.
+# Idleness expires after the longer of these, in case the caller of `set_idle` hangs.
 IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 
 
@@ -34,7 +34,7 @@ class Loop:
     """Calls `work` every `seconds`, at `due_at`, and at once when `wake` is set or `work` has returned True.
 
     With `runs_at_stop`, it calls `last_work` or `work` once more when it stops. With `paces_itself`, a run has no limit
-    on its batches.
+    on its batches. Nothing runs before the first `migrate`.
     """
 
     def __init__(

@@ -119,7 +119,7 @@ class Batcher[Item, Result]:
         self._flush(queue)
 
     def _take(self, queue: _Queue[Item, Result]) -> list[_Request[Item, Result]]:
-        """A request is never split, so the first is taken even if it exceeds the limit."""
+        """Takes a batch, without canceled requests. None is split, so the first may exceed the limit."""
         batch: list[_Request[Item, Result]] = []
         count = 0
         while queue.waiting:

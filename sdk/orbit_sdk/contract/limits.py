@@ -67,15 +67,16 @@ INHERITED_TAGS_MAX = 40
 HANDLERS_MAX = 500  # in one request
 ENDINGS_MAX = 200  # in one response
 FAILURES_MAX = 100  # in one response of `/v1/failures:watch`
-# Failures are recorded for this long after a worker last asked for them. Endings for `on_settled` are listed as long.
+# Orbit stops recording failures if no worker asks for them in this time. Endings for `on_settled` are listed as long.
 WATCH_PERIOD = timedelta(days=30)
 
 # A deleted task leaves nothing behind by which its ID could be told from one that never existed.
 NO_SUCH_TASK = "no such task; it may have been deleted after its retention period"
 
-# A reconciled task keeps its payload this long, in case it has an `on_settled` task that no worker has declared yet.
+# A sensitive task's payload is erased after its end. A reconciled one is kept this long, in case its `on_settled` task
+# is not declared yet.
 RECONCILED_HOLD = timedelta(days=1)
-CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
+CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0  # between checks whether it can be erased
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
 JITTER_RATIO = 0.2  # A retry's delay varies by up to this fraction in either direction.
@@ -104,7 +105,7 @@ class EndingKind(enum.StrEnum):
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    """The pauses between checks whether a sensitive payload can be erased double, so that a long wait costs little."""
+    """Return the time waited so far, which doubles the pauses, so that long waits cost little."""
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)
 
 

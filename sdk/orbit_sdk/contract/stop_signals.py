@@ -55,7 +55,7 @@ def exit_on_stop_signal() -> Iterator[None]:
 def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
     """Run `callback` in the event loop, once for each request.
 
-    Closing the loop would remove a handler of `loop.add_signal_handler`, but duplicates must still be ignored then.
+    It avoids `loop.add_signal_handler`, because duplicates must still be ignored after the loop has closed.
     """
 
     def pass_to_loop() -> None:

@@ -3,7 +3,7 @@
 A workflow runs from its first line in every attempt, so it repeats such calls. Each gets the same key every time, and
 so returns its first result. A call is identified by its number in a *series* of like calls.
 
-- In the workflow's own code, a series has the calls of one task. Their arguments may vary.
+- In the workflow's own code, a series is all calls of one function, whatever their arguments.
 - In a step or a *branch* (a thread or asyncio task that the workflow starts), the arguments must be equal too. A step
   that runs again may find other work left to do, and the order of branches depends on timing.
 - Calls that handle an exception or a cancel are counted apart, because only some attempts make them.
@@ -24,7 +24,7 @@ class Workflow(NamedTuple):
     """The running workflow. Its functions answer for the thread or coroutine that calls them."""
 
     first_task_id: str  # the same in each replay that does not start over
-    origin: str | None
+    origin: str | None  # `<digest>:<seconds>`
     is_in_branch: Callable[[], bool]
     is_undoing: Callable[[], bool]
 

@@ -104,6 +104,7 @@ class Link:
         self._frames_due.set()
 
     def reconnect(self) -> None:
+        """Drop the connection, to send a changed `hello`."""
         if self._connection is None:
             # A handshake with the outdated `hello` may be in progress. Wait for that connection, and then drop it.
             self._loop.call_later(HANDSHAKE_POLL_SECONDS, self.reconnect)
@@ -207,7 +208,7 @@ class Link:
             self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer when the protocol must adjust the size of its reserve, but not during a backoff."""
+        """Wake the writer when the protocol must resize its reserve, but not while it postpones sending."""
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)

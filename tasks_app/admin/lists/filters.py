@@ -52,6 +52,7 @@ def reject(request: HttpRequest, message: str) -> Q:
 
 
 def within_keys(request: HttpRequest, key_range: Q) -> Q:
+    """Limits the scan to these primary keys."""
     scan_of(request).key_range &= key_range
     return key_range
 
@@ -186,7 +187,7 @@ class DeletedFilter(OnlyFilter):
 class UnresponsiveFilter(OnlyFilter):
     title = _("Unresponsive")
     parameter_name = "silent"
-    heartbeat: str
+    heartbeat: str  # a field's name
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         return queryset.filter(self.condition, **{f"{self.heartbeat}__lt": seconds_ago(SILENT_NODE_SECONDS)})

@@ -132,6 +132,8 @@ class CursorWrapper(mysql_base.CursorWrapper):
 
 
 class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
+    """`Backend` and `PooledWrapper` document the members that this overrides."""
+
     dialect = MySQLDialect()
     sends_batches = True
     has_result_sets = True
@@ -159,6 +161,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return MySQLUpkeep(self)
 
     def writing(self, seconds: float) -> AbstractContextManager[None]:
+        """Restores nothing, because each transaction sets its own timeout."""
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         return nullcontext()
 
@@ -167,11 +170,12 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return None
 
     def transaction_end_sql(self) -> None:
-        """InnoDB's locking reads wait for uncommitted inserts anyway."""
+        """Awaiting a lost COMMIT needs no statement, because InnoDB's locking reads wait for uncommitted inserts."""
         return None
 
     @contextmanager
     def long_statements(self) -> Iterator[None]:
+        """Affects only connections opened during the block."""
         default = self.settings_dict["OPTIONS"]
         seconds = time_limits.STATEMENT_SECONDS_MAX
         self.settings_dict["OPTIONS"] = {**default, "read_timeout": seconds, "write_timeout": seconds}

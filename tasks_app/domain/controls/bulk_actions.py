@@ -42,7 +42,7 @@ _REPLAYS_OUTDATED_CALL: Final = Q(first_task_id__isnull=False) & Exists(
     Task.objects.filter(_HAS_LATER_CALL, pk=OuterRef("first_task_id"))
 )
 
-Selection = Mapping[str, int | None]
+Selection = Mapping[str, int | None]  # None accepts any revision.
 Result = Receipt | Outcome | OrbitError | None  # of a replay, of a cancel, of a refusal, and of any other success
 IsOver = Callable[[], bool]
 

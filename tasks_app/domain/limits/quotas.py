@@ -32,6 +32,7 @@ class CounterWrites(NamedTuple):
     parts: Collection[str]  # the queues in which a count part is written instead of the queue's row
 
     def locks_queue_for_running_tasks(self, queue_id: str) -> bool:
+        """Whether the writes lock the queue's row by changing `running`, and involve no parts."""
         _unfinished, running = self.queues.get(queue_id, (0, 0))
         return running != 0 and not self.parts
 
@@ -79,7 +80,7 @@ def counter_statements(
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
     }
-    count_parts.this_process.note_written(queue_changes)
+    count_parts.this_process.note_written(queue_changes)  # Only active queues get parts.
     queue_rows = {queue_id: change for queue_id, change in queue_changes.items() if queue_id not in parts}
     application_rows = _application_row_changes(applications, queue_changes, parts)
 
@@ -121,6 +122,7 @@ def _application_row_changes(
 
 def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
     changes = []
+    # While a queue has parts, `parts_folded_at` is set, and its row refuses changes.
     guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""
     params: list[Any] = []
     for column, amount in change._asdict().items():
@@ -214,7 +216,7 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
 
 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
-    """The update matches no row if the budget is below `amount` starts.
+    """Returns an UPDATE that spends `amount` starts, or matches no row.
 
     It computes `StartBudget.level_now` in SQL, so that concurrent transactions cannot spend the same starts.
     """

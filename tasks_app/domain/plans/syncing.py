@@ -85,7 +85,8 @@ def sync(
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
-    `options_digest` is a hash of the options of the `tasks`. Only a worker that sends it gets plans to refresh.
+    `options_digest` is a hash of the options of the `tasks`. Only a worker that sends it gets plans to refresh, which
+    it later answers with `refreshes`.
     """
 
     def run(tx: Tx, *, fire_first: bool) -> Synced:
@@ -283,7 +284,7 @@ def prepare_rollback(tx: Tx, actor: Actor, namespace_id: str, source: str, alias
 
 
 def _declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str) -> bool:
-    """Returns whether the worker's set, whose hash is `digest`, is in effect."""
+    """Records the worker's set, and returns whether it is in effect."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     plan_set, is_new = PlanSet.objects.get_or_create(
         namespace_id=namespace_id, source=source, digest=digest, defaults={"created_at": to_datetime(tx.now_us)}

@@ -52,7 +52,7 @@ class StepRefused(Exception):
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
     """Records the events in one transaction. `wait` says whether to wait for locked tasks.
 
-    Each answer is RECORDED, ALREADY (a repeat), LOST (the attempt no longer owns the task) or INVALID.
+    Each answer is RECORDED, ALREADY (a repeat), LOST (the attempt no longer owns the task), LOCKED or INVALID.
     """
     if not items:
         return []
@@ -84,7 +84,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
         except StepRefused as refused:
             results.append(Result(item.ref.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
-        if may_be_repeat:
+        if may_be_repeat:  # The step stays open without running, and its task becomes UNKNOWN.
             in_doubt.add(row.task_id)
             results.append(Result(item.ref.attempt_id, Answer.LOST))
         # The answer reports a cancel too, because the message `cancel` may reach the worker after its next step has
@@ -125,7 +125,7 @@ class _Step:
     # For a step with a reconcile function: how long its effects may take to arrive, and what to ask the worker.
     reconcile_after_ms: int | None = None
     reconcile_call: str | None = None
-    wait_kind: str | None = None
+    wait_kind: str | None = None  # set if the result is a wait's deadline
 
 
 _COLUMNS = tuple(_Step.__annotations__)
@@ -172,6 +172,7 @@ class TaskSteps:
         return is_first_start and self.row.may_have_run
 
     def put(self, name: str, state: StepState, result: str | None) -> _Step:
+        """Changes a record in memory, until `write`."""
         step, now_us = self.steps.get(name), self.tx.now_us
         size = result_bytes(result)
         is_new = step is None or step.state == StepState.UNDONE
@@ -246,7 +247,7 @@ class TaskSteps:
             raise StepRefused(LIMIT, message)
 
     def _require_room_in_frame(self, added_bytes: int) -> None:
-        # The names are read only if the longest possible ones would fill the frame.
+        # The query is skipped if the steps fit even with the longest names.
         upper_bound = self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total()
         if not added_bytes or upper_bound + added_bytes <= STEPS_BYTES_MAX:
             return
@@ -288,6 +289,7 @@ def bytes_of_signals(tx: Tx, task_id: str) -> int:
 
 
 def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, TaskSteps]:
+    """Reads each task's totals, and its steps with these `names`."""
     by_task = {row.task_id: TaskSteps(tx, row) for row in rows}
     if not by_task:
         return by_task

@@ -19,7 +19,7 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 logger = logging.getLogger("orbit_sdk.worker")
 
-# State changes, which a quiet worker logs instead. The names of events and fields are public.
+# These events are printed, unless the worker is quiet. The names of events and fields are public.
 _PRINTED = {
     "started": (
         INFO,
@@ -70,7 +70,7 @@ _PRINTED = {
 }
 # These events occur for each task. They are logged at DEBUG, to keep logs short, but printed at these levels.
 _LEVELS_WHEN_PRINTED = {"task_ended": INFO, "task_failed": WARNING}
-# The added events are only logged.
+# Events outside `_PRINTED` are only logged.
 EVENTS = _PRINTED | {
     "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
     "node_changed": (INFO, "trying the node at {url}"),

@@ -47,7 +47,7 @@ class Burst:
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
     is_done: bool = field(default=False, init=False)
     _update_at: float = field(default=0.0, init=False)
-    _worked_at: float = field(default_factory=time.monotonic, init=False)
+    _worked_at: float = field(default_factory=time.monotonic, init=False)  # the last answer TASKS or NOTHING
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
         checked_at = time.monotonic()

@@ -93,7 +93,7 @@ class Steps:
         # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
         self.has_outer_transaction = False
         self._numbers = numbers
-        self.wait = self._waits.pending  # empty until the task is suspended
+        self.wait = self._waits.pending  # what the suspended task waits for
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
@@ -127,12 +127,13 @@ class Steps:
 
     @property
     def current(self) -> str | None:
+        """The innermost step around the caller."""
         steps, name = _current_step.get() or (None, None)
         return name if steps is self else None
 
     @property
     def errors(self) -> list[BaseException]:
-        """The exceptions, even caught ones, whose frames are cleared after the attempt."""
+        """The steps' exceptions, whose local variables the worker frees after the attempt."""
         endings = (*self._snoozes, self.open_step_error, self._hand_back, self.tries.backoff)
         return [error for error in (*self._caught.errors, *self.tries.final_errors, *endings) if error is not None]
 
@@ -143,6 +144,7 @@ class Steps:
         return prevailing_snooze(self._snoozes)
 
     def use(self, name: str) -> None:
+        """Reserve the name for this attempt."""
         self.raise_if_handed_back()
         if self.current in self.atomic_names:
             advice = "move it before or after that step"
@@ -231,7 +233,8 @@ class Steps:
     ) -> Work:
         """Return the step's recorded result, raise its recorded exception, or run its function.
 
-        The exceptions in `refused` show that a once step has had no effect.
+        The exceptions in `refused` show that a once step has had no effect. `reconcile` declares its reconcile
+        function, as JSON. `check` says whether a cancel forbids this call.
         """
         call = _StepCall(Call(function, args, kwargs), check)
         if retry is not None and retry.is_default and self._is_inside_once_step():
@@ -265,8 +268,8 @@ class Steps:
             except Cancelled as error:  # It is not recorded, because it is about this attempt only.
                 self._used_names.remove(name)
                 if (check.refuses or check.cancellation.has_lost_lease) and self._calls[name] > _REFUSALS_MAX:
-                    # The task's loop catches Cancelled forever. It cannot catch a wait, at which Orbit ends a canceled
-                    # task.
+                    # The task keeps catching Cancelled and retrying. Suspend it instead: Orbit ends a canceled task
+                    # that waits.
                     raise self._waits.suspended(until=self._waits.woken_at) from error
                 raise
             except ChildFailed:  # It has a record of its own.
@@ -432,7 +435,7 @@ class Steps:
     def name_gather(
         self, given: str | None, children: Sequence[SubmitTask], check: CancelCheck, *, strict: bool
     ) -> Work:
-        """Count a call of `ctx.gather` at once, and return work that results in the name of its record."""
+        """Number a `ctx.gather` now, and return work that results in its name. `strict` forbids changed payloads."""
         scope, in_branch = check.scope(self.current), self.is_in_branch()
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:
@@ -453,7 +456,10 @@ class Steps:
     def wait_for_branches(
         self, are_behind: Callable[[], bool], error: Fail, check: CancelCheck, pause: Callable[[float], object]
     ) -> Work:
-        """Raise `error` unless the other branches reach the recorded children. A changed child would run twice."""
+        """Wait until other branches have reached all recorded children, or raise `error` after a timeout.
+
+        Until then, a new child may be a changed form of a recorded one, which would run twice.
+        """
 
         def must_wait() -> bool:
             self.raise_if_handed_back()
@@ -466,7 +472,7 @@ class Steps:
 
     @property
     def may_be_in_step(self) -> bool:
-        # A thread that a step's function starts does not know the step.
+        # Threads do not inherit `current`, so any running step may have started this one.
         return self.current is not None or (bool(self._running) and current_task() is None)
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:

@@ -25,7 +25,7 @@ from tasks_app.states import EventType, Lane, TaskState
 def yield_reservations(
     request: ClaimRequest, reservations: Sequence[AttemptRef], *, free_urgent_slots: int | None
 ) -> list[AttemptRef]:
-    """Returns those that yield. `reservations` are in claim order."""
+    """Returns the reservations that yield to what `request` could claim. `reservations` are in claim order."""
     if not reservations:
         return []
     yielded = run_transaction(lambda tx: _yield_in(tx, request, reservations, free_urgent_slots))
@@ -83,7 +83,7 @@ def choose(
     """Chooses one reservation for each waiting task whose priority is at least `min_delta` higher.
 
     The most urgent task replaces the lowest priority, and among equals the newest claim. If the worker keeps slots for
-    normal tasks, it may take only `free_urgent_slots` more urgent ones. After that, one can only replace another.
+    normal tasks, it may take only `free_urgent_slots` more urgent ones. After that, these replace only urgent ones.
     """
     candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)
     normal = [row for row in candidates if row.priority <= 0]

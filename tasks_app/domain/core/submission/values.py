@@ -27,7 +27,7 @@ class IfHeld(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """Submissions can share a transaction only if they have one `operation`, and none has a `before_insert` hook."""
+    """A request for one task. To share a transaction, submissions need one `operation` and no `before_insert` hook."""
 
     key: str
     request: SubmitRequest
@@ -39,15 +39,15 @@ class Submission:
     # For a replay: the original's tags. They include inherited ones, so they can exceed the limit of `request`.
     replayed_tags: tuple[str, ...] = ()
     replayed_from: str | None = None
-    replayed_parent_id: str | None = None
-    origin: str | None = None
+    replayed_parent_id: str | None = None  # the original's parent
+    origin: str | None = None  # see `records/origins.py`
     plan_id: str | None = None
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
     position: Position | None = None  # in that outbox; it decides between debounced calls
     canceled_by: StandingCancel | None = None  # for a tombstone: the cancel that was made while it was in the outbox
     # With these hooks, a replay marks its original and a schedule records its run in the same transaction. They do not
-    # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
+    # run for a duplicate. `before_insert` runs during admission, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None
     after_insert: Callable[[Tx, TaskView], None] | None = None
     handler_ref: int | None = None  # overrides the handler's ref, for a replay that inherits recorded steps
@@ -70,6 +70,7 @@ class Submission:
 
     @property
     def periods_start_at(self) -> int | None:
+        """When its delay and deadline begin."""
         return None if self.from_acceptance else self.enqueued_at
 
 
@@ -99,7 +100,7 @@ Outcome = Accepted | OrbitError
 
 
 class Candidate(NamedTuple):
-    """The error is reported later, because a duplicate gets its receipt even if the request is no longer valid."""
+    """A checked submission. Its error is reported later, because even an invalid duplicate gets its receipt."""
 
     submission: Submission
     validation_error: OrbitError | None

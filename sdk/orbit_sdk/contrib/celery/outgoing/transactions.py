@@ -34,7 +34,7 @@ LOCKING_PACKAGES = (SINGLETON, "celery_once")
 
 @cache
 def install() -> None:
-    """The waiting methods are patched, because programs create results from Celery's own classes.
+    """Patch the waiting methods, because programs create results from Celery's own classes.
 
     `sends_through_outbox` tells an atomic task which `on_commit` callbacks only send tasks, so that it can run them
     before its commit.

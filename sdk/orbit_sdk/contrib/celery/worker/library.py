@@ -119,7 +119,7 @@ class CeleryTasks:
         Synchronizer(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
-        """Return further queues to serve: those of due tasks that are not READY, such as rate-limited ones."""
+        """Return the queues of tasks that have started and not ended, such as rate-limited ones."""
         started_rows = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
         queue_ids = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
         for task_id in started_rows.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):

@@ -50,10 +50,10 @@ class OutboxControl:
     def cancel(self, reason: str | None, *, children: bool | None = None) -> Task | None:
         """Cancel the task, and its descendants unless `children` is False. Return the task, or None if left to a relay.
 
-        With None for `children`, Orbit refuses the cancel if they and the task have all ended.
+        None for `children` is like True, but Orbit refuses if the whole tree has ended.
         """
         if children is False:
-            payload = tree_cancels.payload_of(reason, one_call=True, scope="TASK")
+            payload = tree_cancels.payload_of(reason, one_call=True, scope="TASK")  # Calls can share a task.
         else:
             payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=children is None)
         is_autocommit = self._is_autocommit()  # The answer would always be false inside the block below.

@@ -117,6 +117,7 @@ def project_task(row: rows.Task) -> DjangoTask | None:
 
 
 def loaded_task(path: str) -> DjangoTask | None:
+    """Find a task without importing anything."""
     module, _, name = path.rpartition(".")
     task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     return task if isinstance(task, Task) else declared_task(path)

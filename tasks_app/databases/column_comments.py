@@ -26,6 +26,8 @@ class AlterColumnComments(Operation):
     so a locked table keeps its comments instead of holding up the upgrade.
     """
 
+    model_attribute = "comments"  # It changes each table by itself, so `migrate` need not render the other models.
+
     def __init__(self, comments: Mapping[str, Mapping[str, str]]) -> None:
         self.comments = comments
 

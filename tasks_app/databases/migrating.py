@@ -28,7 +28,8 @@ TABLE: Final = "orbit_migration_lock"
 # The models of libraries have few relations, so Django's way is cheaper for them.
 _OWN_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app", "orbit_project")
 # The operations on a single table, each with the attribute that names its model. They are matched by exact type,
-# because a subclass might use other models too. Orbit's own operations declare a `model_attribute` instead.
+# because a subclass might use other models too. Orbit's own operations declare a `model_attribute` instead,
+# which may name several models.
 _MODEL_ATTRIBUTES: Final[dict[type[Operation], str]] = {
     migrations.CreateModel: "name_lower",
     migrations.AlterModelOptions: "name_lower",
@@ -88,7 +89,7 @@ def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operati
         adds_primary_key = isinstance(operation, migrations.AddField) and operation.field.primary_key
         if _model_attribute(operation) and not adds_primary_key:
             limited: Any = copy.copy(operation)  # It keeps its class, which `--fake-initial` inspects.
-            limited.state_forwards = partial(_change_one_model, operation)
+            limited.state_forwards = partial(_change_own_models, operation)
             yield limited
         else:
             yield _RenderAllModels()
@@ -100,15 +101,17 @@ def _model_attribute(operation: Operation) -> str:
     return _MODEL_ATTRIBUTES.get(type(operation), declared)
 
 
-def _change_one_model(operation: Operation, app_label: str, state: ProjectState) -> None:
-    model_name = getattr(operation, _model_attribute(operation))
+def _change_own_models(operation: Operation, app_label: str, state: ProjectState) -> None:
+    named = getattr(operation, _model_attribute(operation))
+    model_names = [named] if isinstance(named, str) else list(named)
     apps = state.apps
     # Django renders the related models again only if `state.apps` is cached, so the cache is removed meanwhile.
     del state.apps
     operation.state_forwards(app_label, state)
     state.apps = apps
-    apps.unregister_model(app_label, model_name)
-    apps.render_multiple([state.models[app_label, model_name]])
+    for model_name in model_names:
+        apps.unregister_model(app_label, model_name)
+    apps.render_multiple([state.models[app_label, model_name] for model_name in model_names])
     state.is_delayed = True  # This is how Django records that relations may point to outdated classes.
 
 

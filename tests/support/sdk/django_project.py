@@ -20,9 +20,8 @@ TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES
 import sys, django
 django.setup()
 from django.core.management import execute_from_command_line
-from orbit_sdk.contrib.django.worker import unknown
-from orbit_sdk.contrib.django.worker import unserved
-unknown.CHECK_SECONDS = unserved.CHECK_SECONDS = 0.2
+from orbit_sdk.contrib.django.worker import admin_mail, unserved
+admin_mail.UNKNOWN_CHECK_SECONDS = unserved.CHECK_SECONDS = 0.2
 execute_from_command_line(sys.argv)
 """,
     "shop/__init__.py": "",

@@ -35,8 +35,12 @@ def report_of(base, function):
 
 
 def without_table(function):
-    with mock.patch.object(Delivery._meta, "db_table", "missing"):
+    table = Delivery._meta.db_table
+    connection.cursor().execute(f"ALTER TABLE {table} RENAME TO missing")
+    try:
         return report_of(unittest.TestCase, function)
+    finally:
+        connection.cursor().execute(f"ALTER TABLE missing RENAME TO {table}")
 
 
 def send_in_loop_while_writing():

@@ -12,7 +12,7 @@ class StartOrderViolation(Exception):
 
 class Step(IntEnum):
     NEW = 0
-    BOUND = 1
+    BOUND = 1  # The process is set up, and has not yet run the recovery.
     RECOVERY_TRIED = 2
     CONNECTING = 3
 

@@ -72,7 +72,10 @@ def call_once(
     more_headers: Mapping[str, str] | None = None,
     may_reach: Callable[[str], bool] = lambda address: True,
 ) -> CallResult:
-    """Never raises for peer or network errors. `may_reach` filters the numeric addresses that the host resolves to."""
+    """Sends the request. An error of the peer or the network is returned as a `fault`, and never raised.
+
+    `may_reach` filters the numeric addresses that the host resolves to.
+    """
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
     status: int | None = None
@@ -125,7 +128,7 @@ def _request_headers(
 
 
 def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
-    """Returns 0 if the header is missing, invalid or past."""
+    """Returns the delay in `Retry-After`, or 0 if that header is missing, invalid or past."""
     values = {name.lower(): value.decode("latin-1").strip() for name, value in headers}
     retry_after = values.get(b"retry-after", "")
     if retry_after.isdecimal():
@@ -222,7 +225,7 @@ class _DeadlineStream(httpcore2.NetworkStream):
 def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
     """Resolves a host to numeric addresses. Raises TimeoutError at `deadline` (monotonic time), or another OSError."""
     try:
-        return _resolve(host, port, socket.AI_NUMERICHOST)
+        return _resolve(host, port, socket.AI_NUMERICHOST)  # A numeric host needs no lookup, and so no thread.
     except socket.gaierror:
         pass
     if not _lookups.acquire(timeout=max(0, deadline - time.monotonic())):

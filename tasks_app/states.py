@@ -97,6 +97,7 @@ class InquiryKind(models.TextChoices):
 
 
 class Finding(models.TextChoices):
+    # A worker's answer to an inquiry: whether the work took effect. FAILED: the reconcile function raised `Fail`.
     DONE = "DONE", "done"
     NOT_DONE = "NOT_DONE", "not done"
     FAILED = "FAILED", "failed"
@@ -146,10 +147,11 @@ class RetryMode(models.TextChoices):
 
 class RetryPriority(models.TextChoices):
     KEEP = "KEEP", "Keep"
-    LOWER = "LOWER", "Lower"
+    LOWER = "LOWER", "Lower"  # A task's priority drops by one with each retry.
 
 
 class Action(models.TextChoices):
+    # The permissions that a credential can have.
     TASKS_SUBMIT = "tasks:submit"
     TASKS_READ = "tasks:read"
     TASKS_CANCEL = "tasks:cancel"

@@ -47,6 +47,8 @@ _RESOLVED_OTHERWISE = "the operation was resolved by another request or process 
 
 @dataclass(frozen=True)
 class Generation:
+    """One request to create a download. It becomes a generation once its intent is reserved."""
+
     namespace_id: str
     gid: int
     name: str
@@ -56,7 +58,7 @@ class Generation:
     operation_id: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
     def create(self, upstream: Upstream | None) -> IntentState:
-        """Returns SUBMITTED or UNKNOWN.
+        """Submits the download, and returns SUBMITTED or UNKNOWN.
 
         After UpstreamFailed or Unavailable, nothing was submitted. FailedPrecondition means that an operator resolved
         the intent differently during the call.
@@ -107,6 +109,7 @@ class Generation:
                     raise
 
     def _insert(self, tx: Tx) -> bool:
+        """Inserts the row and the RESERVED intent. Returns True, which tells `_commit_state` that it succeeded."""
         deleted_intent = self._lock_unused_gid()
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
@@ -126,6 +129,7 @@ class Generation:
         return True
 
     def _lock_unused_gid(self) -> OperationIntent | None:
+        """Raises AlreadyExists if the gid is in use. Otherwise returns its locked tombstone, if it has one."""
         existing = transitions.lock_intent(self.namespace_id, self.gid)
         has_row = existing is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
         if has_row:
@@ -139,8 +143,10 @@ class Generation:
         return existing
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
-        """Prepares and submits. Returns None instead if this process stalls around the commit of SUBMITTING, because
-        another server may have made the intent UNKNOWN, and an operator may have released it.
+        """Prepares and submits the download.
+
+        If this process stalls around the commit of SUBMITTING, it submits nothing and returns None. Another server may
+        have made the intent UNKNOWN meanwhile, and an operator may have released it.
         """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")
@@ -158,7 +164,7 @@ class Generation:
             return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
 
     def _begin_submit(self, prepared: Prepared) -> bool:
-        """Returns False if the reservation was lost."""
+        """Commits SUBMITTING. Returns False if the reservation was released meanwhile."""
 
         def run(tx: Tx) -> bool:
             intent = self._locked(IntentState.RESERVED)
@@ -265,6 +271,8 @@ class Generation:
         audit.write(tx, self.actor, action, OBJECT_TYPE, str(self.gid), namespace_id=self.namespace_id, data=data)
 
     def _commit_state(self, state: IntentState, run: Callable[[Tx], bool]) -> bool:
+        """Commits `run`, which moves the intent to `state`. After a lost COMMIT, it retries unless that happened."""
+
         def retry_unless_committed() -> bool:
             return self._has_state(state) or run_transaction(run)
 

@@ -35,7 +35,7 @@ from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
 
-CHECK_SECONDS = 1.0
+CHECK_SECONDS = 1.0  # between two checks for replaced connections and revoked credentials
 POOL_THREADS = 4
 TOO_MANY = "too many connections"
 
@@ -60,7 +60,8 @@ class NodeGateway:
         self._load = load
         self.owner = owner
         self.order = order
-        # Each connection has at most one job here, but one application may fill only part of the queue.
+        # Each connection has at most one job in this pool. The queue is longer than that requires, because the pool
+        # lets one application fill only part of it.
         self.pool = BoundedPool(
             "orbit-nodes",
             threads=POOL_THREADS,
@@ -71,9 +72,9 @@ class NodeGateway:
         self.connections_max = min(limits.NODE_CONNECTIONS_MAX, connections_max)
         self._lock = threading.Lock()
         self._open: dict[NodeConnection, None] = {}  # oldest first
-        self._identified: dict[str, tuple[Connected, NodeConnection]] = {}
-        self._buffered: dict[NodeConnection, int] = {}
-        self._held_bytes = 0
+        self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node ID
+        self._buffered: dict[NodeConnection, int] = {}  # the bytes of each connection's incomplete frame
+        self._held_bytes = 0  # the sum of `_buffered`
         # The first connection sets this. Until then, the delivery thread has nothing to send or to clean up.
         self._delivery_needed = threading.Event()
         self._stopping = threading.Event()
@@ -129,7 +130,10 @@ class NodeGateway:
         return groups
 
     def _would_be_largest(self, namespace_id: str | None) -> bool:
-        """Returns False for None, because a TCP connection's namespace is not known until its node authenticates."""
+        """Whether the namespace would have the most connections if it got one more.
+
+        `namespace_id` is None for a TCP connection, whose storage node has yet to authenticate.
+        """
         groups = self._by_namespace()
         return namespace_id is not None and len(groups[namespace_id]) + 1 >= max(map(len, groups.values()))
 
@@ -138,6 +142,7 @@ class NodeGateway:
             self._open.pop(connection, None)
 
     def register(self, connected: Connected, connection: NodeConnection) -> None:
+        """Records an authenticated connection, and closes an older one of the same storage node."""
         with self._lock:
             if older := self._identified.get(connected.storage_node_id):
                 _connected, older_connection = older
@@ -162,8 +167,9 @@ class NodeGateway:
                 del self._identified[connected.storage_node_id]
 
     def set_buffered(self, connection: NodeConnection, count: int) -> None:
-        """Limits the total bytes of incomplete frames, by closing the connection with the most. A legitimate frame
-        completes quickly.
+        """Records how many bytes of an incomplete frame the connection has buffered.
+
+        If the total exceeds the limit, the connection with the most is closed. A legitimate frame completes quickly.
         """
         with self._lock:
             self._held_bytes += count - self._buffered.pop(connection, 0)
@@ -243,8 +249,10 @@ class Transport(Protocol):
 
 
 class NodeConnection:
-    """If `principal` is None, the identity frame authenticates the node. `whole_messages` is true for a WebSocket,
-    where each chunk of data must consist of whole frames.
+    """One storage node's connection.
+
+    If `principal` is None, the identity frame authenticates the node. `whole_messages` is true for a WebSocket, where
+    each chunk of data must consist of whole frames.
     """
 
     def __init__(
@@ -270,7 +278,7 @@ class NodeConnection:
         self.connected: Connected | None = None
 
     async def feed(self, data: bytes | None) -> None:
-        """None means a disconnect. Waits while the inbox is full."""
+        """Queues received data for `run`, or None after a disconnect. Waits while the inbox is full."""
         if not self._has_run_ended:
             await self._inbox.put(data)
 
@@ -279,7 +287,7 @@ class NodeConnection:
         return self._session.protocol
 
     def deliver(self, commands: Sequence[Command]) -> None:
-        """The caller has already recorded in the database that this connection sends the commands."""
+        """Sends commands, from any thread. The caller has recorded in the database that this connection sends them."""
         self.has_unsent_commands = True
         self._spawn_threadsafe(lambda: self._send_commands(commands))
 
@@ -379,7 +387,7 @@ class NodeConnection:
         return []
 
     async def _reported(self, connected: Connected, report: TaskReport) -> None:
-        """A report that was not committed gets no answer, so the node sends it again."""
+        """Applies a report. One that was not committed gets no answer, so the storage node sends it again."""
         result = await self._run(lambda: reporting.apply_report(connected, report))
         telemetry.REPORTS.labels(result=result or "NOT_COMMITTED").inc()
         if result is not None and report.report_id is not None:

@@ -55,6 +55,7 @@ class DatabaseUrl:
 
     @property
     def option(self) -> dict[str, str]:
+        """The `options` by name."""
         return dict(self.options)
 
     @property
@@ -187,6 +188,7 @@ def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
 
 
 def _parse_postgresql_hosts(text: str) -> tuple[str, str]:
+    """Returns the hosts and their ports as two comma-separated lists, as libpq takes them."""
     hosts, ports = [], []
     for address in text.split(","):
         parts = _POSTGRESQL_HOST.fullmatch(address)

@@ -21,12 +21,13 @@ def service_links(environ: Mapping[str, str]) -> set[str]:
 
 
 def _is_link_variable(name: str, prefixes: set[str]) -> bool:
+    """Whether the name is one of the prefixes followed by a known suffix. Any underscore may end the prefix."""
     splits = [underscore.end() for underscore in re.finditer("_", name)]
     return any(name[:split] in prefixes and _LINK_SUFFIX.fullmatch(name, split) for split in splits)
 
 
 def instance_name(environ: Mapping[str, str]) -> str | None:
-    """A unique name on Cloud Run, where all instances have the same host name. None elsewhere."""
+    """Returns a new random node name on Cloud Run, where all containers have the same host name. None elsewhere."""
     service = next((environ[name] for name in _CLOUD_RUN_NAMES if environ.get(name)), None)
     # A node id has at most 64 characters.
     return service and f"{service[:40]}/{secrets.token_hex(6)}"

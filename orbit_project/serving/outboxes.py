@@ -3,10 +3,10 @@
 Each database in `ORBIT_OUTBOXES` gets a loop that runs the relay of `tasks_app.contract.outbox`. In each *round*, the
 relay sends a batch of *rows* (entries and commands), and erases the sensitive arguments of ended tasks.
 
-Different requests, or *forms*, can represent the same call of a Django task. The payload has an `id` only if the call
-went through the outbox. The *level*, Orbit's priority for Django's, depends on the SDK's release, and on whether the
-sender knew the namespace's policy. So after an idempotency conflict, the relay tries each form that the first request
-may have had. `orbit_sdk.contrib.django.defining.submissions` does the same for the SDK's relay.
+After an idempotency conflict, the relay checks whether the key's task is the same call, which can be written as
+different requests, or *forms*. The payload has an `id` only if the call went through the outbox. The *level*, which is
+Django's priority translated to Orbit's, depends on the SDK's release, and on whether the sender knew the namespace's
+policy. `orbit_sdk.contrib.django.defining.submissions` makes the same check for the SDK's relay.
 """
 
 import json
@@ -150,7 +150,11 @@ class _ThisServer(Orbit):
         return answers
 
     def _is_outage(self, attempts: int) -> bool:
-        """Return False, so that an unanswered row is delayed. No relay can succeed while Orbit's database fails."""
+        """Return False, so that an unanswered row is always retried after a delay.
+
+        In an outage, a row would instead stay due for another relay. Here the cause is a failure of Orbit's database,
+        so no other relay could succeed either.
+        """
         return False
 
     def has_ended(self, task_id: str) -> bool:
@@ -233,8 +237,8 @@ class WakeUp(threading.Event):
 def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> str | None:
     """Return the ID of the task that has `key`, if it is the same call as `request`.
 
-    Each form is submitted under `key`, which must already be in use, or this would create a task. A deploy can change
-    a task's options, so a difference in those is ignored.
+    To compare them, this submits each form under `key`. Call it only after a conflict, because with an unused key it
+    would create a task.
     """
     for form in equivalent_forms(request) or [request]:
         try:
@@ -245,6 +249,7 @@ def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request
         if isinstance(outcome, Accepted):
             return outcome.receipt.task_id
         for detail in outcome.details:
+            # The call is the same, and only its options differ. A deploy can change those, so it counts as a match.
             if "different_options" in detail:
                 return str(detail["task_id"])
         if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
@@ -274,5 +279,5 @@ def equivalent_forms(request: str) -> list[str]:
 
 
 def _object(members: Mapping[str, str]) -> str:
-    """The values are already JSON text."""
+    """Return a JSON object with these members, whose values are already JSON text."""
     return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"

@@ -65,7 +65,7 @@ class QueueNames(dict[str, str]):
         return dict(self)[name]  # The plain copy raises KeyError, where `self` would call this method again.
 
     def __reduce__(self) -> Any:
-        """Pickled for a handler's process as a plain dict, without `lookup`."""
+        """Pickle it as a plain dict, without `lookup`, for a handler's child process."""
         return dict, (dict(self),)
 
 

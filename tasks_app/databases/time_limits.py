@@ -34,7 +34,7 @@ SESSION: Final = (
 
 
 def lock_seconds(left: float, *, default: int) -> int:
-    """Returns a lock timeout of at least 1, because 0 is special to the engines."""
+    """Returns the lesser of `default` and the seconds `left`, but at least 1, because 0 is special to the engines."""
     return max(1, min(default, math.ceil(left)))
 
 

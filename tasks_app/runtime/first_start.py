@@ -27,13 +27,14 @@ class _Schema(Enum):
 
 
 class FirstStart:
-    """It has no lock, because a race between threads only repeats a check."""
+    """Knows whether the first `migrate` is pending. It has no lock, because a race only repeats a check."""
 
     def __init__(self) -> None:
         self._schema = _Schema.PRESENT  # assumed, unless `watch` is called
         self._checked_at = -math.inf
 
     def watch(self) -> None:
+        """Turns the check on. Without this call, work is never delayed."""
         self._schema = _Schema.UNKNOWN
 
     def is_pending(self) -> bool:

@@ -20,6 +20,7 @@ def ref(name: str) -> Schema:
 
 
 def declared(*declarations: Any, ref_template: str = "#/components/schemas/{name}") -> dict[str, Schema]:
+    """Returns the schemas of msgspec structs, by name."""
     _, components = msgspec.json.schema_components(declarations, ref_template=ref_template)
     return {name: _published(schema) for name, schema in components.items()}
 

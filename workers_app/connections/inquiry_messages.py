@@ -30,6 +30,7 @@ class InquiryMessages:
         return any(map(self._respondent.can_answer, due))
 
     def runs(self, subject: Subject) -> bool:
+        """Whether the worker runs the subject's handler in its queue, even if it cannot answer the inquiry."""
         return subject.queue_id in self._respondent.queue_ids and subject.handler_ref in self._handler_refs
 
     async def reply_to(self, message: Inquire | Answer) -> str:
@@ -47,8 +48,9 @@ class InquiryMessages:
 
 
 def undeclared_subjects(due: Iterable[Subject], workers: Collection[InquiryMessages]) -> list[Subject]:
-    """Returns the subjects that nobody will answer: workers run the handler, but none can tell whether a restored task
-    has already run.
+    """Returns the subjects of RESTORED inquiries that nobody will answer.
+
+    Some worker runs their handler, but none has declared that it can tell whether such a task has already run.
     """
     return [
         subject

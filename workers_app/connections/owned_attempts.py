@@ -21,7 +21,7 @@ ExpiryReason = RevokeReason | CancelReason
 
 class Stage(Enum):
     QUEUED = auto()  # Its offer has not been sent.
-    WITHDRAWN = auto()
+    WITHDRAWN = auto()  # It is being released, so its offer will not be sent.
     OFFERED = auto()
     REPORTED = auto()  # Its `finish` has arrived, so it occupies no slot.
 
@@ -43,7 +43,8 @@ class OwnedAttempt:
     timeout_at: int | None = None
     stage: Stage = Stage.OFFERED
     suits_unsafe_start: bool = False
-    early_renewals: int = 0  # renewals that came too early, minus those on time
+    # Rises with each early renewal, and falls with each on time. Above a limit, the worker's replies are delayed.
+    early_renewals: int = 0
     renewed_at: int = 0  # 0 until the first renewal
     cancels_sent: frozenset[CancelReason] = frozenset()
 
@@ -90,6 +91,7 @@ class OwnedAttempts:
 
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self._on_first = on_first
+        # These count the attempts that are running, are urgent, and suit an unsafe start.
         self.running = 0
         self.urgent = 0
         self.suiting_unsafe_starts = 0
@@ -124,7 +126,8 @@ class OwnedAttempts:
             self._on_first()
         self.drop(attempt.attempt_id)
         self._attempts[attempt.attempt_id] = attempt
-        if attempt.task_id:  # It is empty if this connection saw only the start.
+        # The task is not known if this connection saw only the attempt's start, and not its claim.
+        if attempt.task_id:
             self._by_task[attempt.task_id] = attempt.attempt_id
         self.running += attempt.is_running
         self.urgent += attempt.priority > 0
@@ -155,7 +158,7 @@ class OwnedAttempts:
             self._watch_limits(attempt)
 
     def extended(self, attempt: OwnedAttempt, *, lease_until: int) -> None:
-        """A longer lease needs no new timer: `due` sets one when the old timer expires."""
+        """Records the lease's new end. A later end needs no new timer: `due` sets one when the old timer expires."""
         if lease_until < attempt.lease_until:
             self._watch(lease_until, attempt, RevokeReason.LEASE_LOST)
         attempt.lease_until = lease_until
@@ -165,6 +168,7 @@ class OwnedAttempts:
         return [attempt for attempt in newest_first if not (attempt.is_running and attempt.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
+        """Removes and returns the expiries that have passed, as (attempt ID, reason)."""
         expiries = []
         while self._expiries and self._expiries[0][0] <= now_us:
             _, _, attempt_id, reason = heapq.heappop(self._expiries)

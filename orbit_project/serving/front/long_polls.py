@@ -51,8 +51,9 @@ def parse_wait(text: str) -> Wait:
 class LongPolls:
     """Holds requests until their keys change. Use it only from the event loop.
 
-    Hints announce local changes. For those of other nodes, it polls `changed`, which returns the changed keys.
-    A quiet node polls feeds less often, but not tasks, which can change without an event.
+    Hints announce local changes. To notice those of other nodes, it periodically calls `changed(waits)`, which reads
+    the database and returns the keys that have moved past what their waits have seen. A quiet node polls feeds less
+    often, but not tasks, which can change without an event.
     """
 
     def __init__(
@@ -69,9 +70,10 @@ class LongPolls:
         self._is_draining = False
 
     async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
-        """Returns whether the next run is final, as after a timeout or a drain, or None if it cannot wait at all.
+        """Waits until the key changes, the time runs out or the node drains.
 
-        A change ends the wait only after `seconds_min`.
+        Returns True if the request's next run must be final, False after a change, and None if it cannot wait at all. A
+        change ends the wait only after `seconds_min`.
         """
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
@@ -99,7 +101,10 @@ class LongPolls:
         return self._is_draining
 
     def hint(self, hint: Hint) -> None:
-        """A change between a view's read and its call of `hold` wakes nobody here, but the next poll finds it."""
+        """Wakes the waits that a local commit concerns.
+
+        A change between a view's read and its call of `hold` wakes nobody here, but the next poll finds it.
+        """
         if self._waiters and hint.kind in (HintKind.TASK_CHANGED, HintKind.WORK_ADDED):
             self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
@@ -129,4 +134,5 @@ class LongPolls:
                 telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (_FAILURE_SLOWDOWN if self._is_failing else 1))
             if self._pace.is_quiet and not self.polled_ids("task"):
+                # This extends the pause above to QUIET_POLL_SECONDS in total.
                 await self._timer.wait(POLL_SECONDS, quiet_seconds=QUIET_POLL_SECONDS - POLL_SECONDS)

@@ -42,7 +42,7 @@ class Subscribers:
     """A part of the node. Subscribers wait as long polls do, so nothing is polled while there are none."""
 
     name = "subscribers"
-    is_drained = True
+    is_drained = True  # Subscribers never delay a drain.
     attempts_running = 0
 
     def __init__(self, pool: BoundedPool, relay: HintRelay, throttle: Throttle) -> None:
@@ -52,7 +52,9 @@ class Subscribers:
         self._throttle = throttle
         self._waits = LongPolls(pool, _changed, relay.pace)
         self._counts: Counter[str] = Counter()  # by application
+        # By application. A lock disappears once no read uses it.
         self._read_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        # By `group_key`: the members of a group whose read has not begun, and the asyncio task that will make it.
         self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[Outcomes]]] = {}
 
     async def start(self) -> None:
@@ -81,6 +83,7 @@ class Subscribers:
             self._counts -= Counter([application_id])
 
     async def read(self, subscription: Subscription) -> list[str]:
+        """Joins a group's next read of the feed, and returns this subscriber's messages."""
         key = group_key(subscription)
         if key not in self._next_reads:
             reading = asyncio.create_task(self._read_group(key, subscription.principal.application_id))
@@ -94,7 +97,7 @@ class Subscribers:
         return outcome
 
     async def _read_group(self, key: Hashable, application_id: str) -> Outcomes:
-        """An application's groups take turns, which leaves threads for its requests."""
+        """Reads for one group. An application's groups take turns, which leaves threads for its requests."""
         async with self._read_locks.setdefault(application_id, asyncio.Lock()):
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)
@@ -106,6 +109,7 @@ class Subscribers:
                 return dict.fromkeys(group, error)
 
     async def wait(self, subscription: Subscription, *, until: float) -> None:
+        """Waits until the feed may have something new for this subscriber, or until the monotonic time `until`."""
         principal, now = subscription.principal, time.monotonic()
         position, since = subscription.place
         wait_ms = math.ceil((until - now) * 1000)
@@ -118,6 +122,7 @@ class Subscribers:
 
 
 def _changed(waits: Sequence[Wait]) -> set[Key]:
+    """Extends the long polls' `changed`, which finds new events, to the statuses of operation intents."""
     changed_keys = changed(waits)
     waits_for_operations: dict[Key, list[Wait]] = defaultdict(list)
     for wait in waits:
@@ -166,7 +171,10 @@ def _next_messages(subscription: Subscription, page: Page) -> list[str] | Invali
 
 
 def group_key(subscription: Subscription) -> Hashable:
-    """Subscribers at the end of the feed can share a page. One that is behind shares only at exactly its place."""
+    """Returns a value that is equal for subscribers who can share a page.
+
+    Those at the end of the feed can. One that is behind shares only with others at exactly its place.
+    """
     namespace_id = subscription.principal.namespace_id
     kinds = subscription.with_events, subscription.with_operations
     if subscription.is_behind:

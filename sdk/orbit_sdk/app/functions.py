@@ -190,6 +190,7 @@ class TaskFunction:
 
     @contextmanager
     def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
+        """Enter the middleware, and yield a function that calls the task with the arguments in `payload`."""
         args, kwargs = self._arguments_in(payload)
         with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
             context: list[Any] = [ctx] if self._takes_context else []
@@ -208,10 +209,12 @@ class TaskFunction:
         return self._types.with_tuples_and_enums(self._types.result(result), "return")
 
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Restore tuples and enum members, which are stored as plain JSON and so are not listed in `typed`."""
         return self._types.each(self._types.with_tuples_and_enums, args, kwargs)
 
 
 def _with_tenant(ctx: Context, payload: object = None) -> AbstractContextManager[None]:
+    """Activate the task's tenant. It accepts `payload` so that it can stand in for `_attempt_in_thread`."""
     return sending.tenants().activated(ctx.tags, ctx)
 
 

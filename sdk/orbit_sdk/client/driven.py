@@ -22,6 +22,8 @@ async def adrive[S, T](work: Generator[S, Any, T], perform: Callable[[S], Awaita
 
 
 def drive[S, T](work: Generator[S, Any, T], perform: Callable[[S], Any]) -> T:
+    """Like `adrive`, for a `perform` that blocks."""
+
     async def blocking(step: S) -> Any:
         return perform(step)
 

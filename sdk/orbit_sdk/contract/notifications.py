@@ -8,9 +8,10 @@ import time
 from collections import deque
 from typing import Any
 
-LONE_SECONDS = 0.015  # the usual silence of a `Throttle`
+# After a notification, a sender stays *silent* for a moment (`Throttle`). This is the usual time.
+LONE_SECONDS = 0.015
 STREAM_SECONDS = 0.2  # the longer silence of a busy sender, whose commits are less than LONE_SECONDS apart
-PAYLOADS_MAX = 1024
+PAYLOADS_MAX = 1024  # kept until `receive` is called; beyond it, the oldest are dropped
 _IDLE = 0  # libpq's status outside a transaction
 # This disconnects a frozen listener, for which PostgreSQL would keep notifications until its queue is full.
 _DROP_IF_FROZEN = "SELECT set_config('tcp_user_timeout', '60s', false) WHERE current_setting('tcp_user_timeout') = '0'"
@@ -25,13 +26,19 @@ def is_idle(session: Any) -> bool:
 
 
 def notify(session: Any, channel: str, payload: str = "") -> None:
-    """Notify on an idle session. In a transaction that writes, NOTIFY makes commits wait for each other's flush."""
+    """Send a notification. The session must be idle.
+
+    In a transaction that writes, NOTIFY would make commits wait for each other's flush.
+    """
     with session.cursor() as cursor:
         cursor.execute(_NOTIFY, (channel, payload))
 
 
 def subscribe(session: Any, channel: str) -> Subscription | None:
-    """Listen on an idle session. Return None behind a pooler, whose other clients would inherit the LISTEN."""
+    """Begin to listen. The session must be idle.
+
+    Return None behind a connection pooler, whose other clients would inherit the LISTEN.
+    """
     with session.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         if cursor.fetchone()[0] != session.info.backend_pid:  # A pooler announces a process ID that it has made up.
@@ -42,7 +49,10 @@ def subscribe(session: Any, channel: str) -> Subscription | None:
 
 
 class Subscription:
-    """Call `receive` before waiting for `fileno` to become readable, because statements also read from the socket."""
+    """Collects the payloads that a listening session receives.
+
+    Call `receive` before waiting for `fileno` to become readable, because statements also read from the socket.
+    """
 
     def __init__(self, session: Any) -> None:
         self.received_at = -math.inf

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-# The `final_state` of an unfinished task. An older server leaves it so when the task ends, so every search includes it.
+# The `final_state` of an unfinished task. A server of an older release does not update it when the task ends, so even a
+# search for ended tasks must read these rows.
 NOT_ENDED = ""
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
@@ -104,7 +105,7 @@ class TagIndex:
         return f"{rows} g.namespace_id = {namespace} AND g.tag = %s{more}", [*values, wanted.tag]
 
     def _table(self, name: str, index: str) -> str:
-        """Return the hinted table, and the start of its WHERE clause."""
+        """Return the table with its index hint, and an open WHERE clause to which the caller appends a condition."""
         table = f"{self.table_prefix}{name} g"
         if self.vendor == "mysql":
             return f"{table} FORCE INDEX ({index}) WHERE"
@@ -119,6 +120,10 @@ class TagIndex:
 def ids_query(
     seeks: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int | None, *, offset: int = 0
 ) -> Query:
+    """Return the query for one page of task IDs from all the seeks, in the `direction` ASC or DESC.
+
+    Each seek is filtered by `conditions` and limited separately, so that it reads only the start of its range.
+    """
     where = "".join(f" AND {sql}" for sql, _ in conditions)
     condition_values = [value for _, values in conditions for value in values]
     seek_limit = page = ""

@@ -30,6 +30,7 @@ _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)
 _GATEWAY_STATUSES = (502, 503, 504)
 
 UPGRADE_ADVICE = f"if the server is older than {MIN_SERVER_VERSION}, upgrade the server"
+# Parts of the error messages with which a server refuses a feature that it does not have yet.
 _REASONS = ("is not a known field", "is not a known parameter", "no such path", "min_server_version")
 
 _ADVICE = "use the base URL of Orbit's server, such as http://127.0.0.1:8080"
@@ -195,6 +196,11 @@ def post[T](
     envelope_levels: int = 0,
     item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
+    """Build a call with a JSON body.
+
+    `key` is the idempotency key. The outermost `envelope_levels` of the document, such as a batch's wrapper around its
+    tasks, do not count toward the limit on nesting.
+    """
     try:
         body = encode(document, envelope_levels=envelope_levels)
     except InvalidJson as error:
@@ -230,7 +236,10 @@ def explain_response(url: str, status: int, headers: Mapping[str, str]) -> str |
 
 
 def explain_path(url: str) -> str | None:
-    """Call this only after a request has failed, because any path can be valid as a proxy's prefix."""
+    """Name the likely mistake in the base URL's path.
+
+    Call this only after a request has failed, because any path can be valid as a proxy's prefix.
+    """
     segments = urlsplit(url).path.rstrip("/").split("/")
     if "admin" in segments:
         return f"the URL is that of the admin site; {_ADVICE}, without /admin"

@@ -40,13 +40,15 @@ class CallTypes:
         self._var_keyword = name_by_kind.get(Parameter.VAR_KEYWORD, "**kwargs")
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the payload of a call. Its member `typed` lists the positions and keywords of converted arguments."""
+
         def store(value: Any, name: str, place: str) -> Any:
             return self._stored(value, name, f"payload.{place}", self._decimals_are_json)
 
         return payload_of(*self.each(store, args, kwargs))
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()) -> Arguments:
-        """Reverse `payload`, which lists the positions and keywords of converted arguments in `typed`, unwrapped."""
+        """Reverse `payload`: convert the arguments that `typed` lists back to their annotated types. Raises Fail."""
         try:
             return self.each(self._restored, *wrapped_arguments(args, kwargs, typed))
         except TypeMismatch as error:
@@ -59,21 +61,27 @@ class CallTypes:
         return self.each(self._readable, *wrapped_arguments(args, kwargs, typed))
 
     def with_tuples_and_enums(self, value: Any, name: str, _place: str = "") -> Any:
+        """Restore the tuples and enum members that the annotation declares. `_place` lets `each` apply this."""
         return restored(value, self._annotations.get(name))
 
     def with_choices(self, value: Any, name: str) -> Any:
+        """Restore only the choices, as Django tasks do."""
         if name not in self._names_with_enums:
             return value
         return _take_enum_members(value, self.with_tuples_and_enums(value, name))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
+        """Return the result as JSON, wrapped if it had to be converted. Raises Fail."""
         try:
             return self._stored(value, "return", "result", decimals_are_json)
         except InvalidRequest as error:
             raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
 
     def declares_decimals_of(self, result: Any, name: str = "return") -> bool:
-        """Whether `result`, which is otherwise plain JSON, has Decimals that the annotation of `name` restores."""
+        """Whether `result` has Decimals, and the annotation of `name` would restore them.
+
+        Apart from its Decimals, `result` must be plain JSON.
+        """
         try:
             return is_wrapped(self._stored(result, name, "result", decimals_are_json=False))
         except InvalidRequest:
@@ -105,6 +113,7 @@ class CallTypes:
         return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
 
     def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
+        """Return the value's JSON form. Raise InvalidRequest if its annotation could not convert it back."""
         form = stored(value, place, decimals_are_json=decimals_are_json)
         was_converted = form is not value and is_wrapped(form)
         if was_converted:

@@ -42,12 +42,15 @@ class KeyedCall(NamedTuple):
         return key_of_arguments(self.parameters, self.args, self.kwargs, self.ignored)
 
     def key(self, option: str | Callable[..., str] | None, name: str, check: Check = checked_name) -> str | None:
+        """Return the key that the option `name` gives this call. The option is a fixed key or a key function."""
         return self.result_of(option, name, check) if callable(option) else option
 
     def result_of(self, function: Callable[..., str], name: str, check: Check = checked_name) -> str:
+        """Apply a key function, and check that its result is a valid key."""
         return check(self.value_of(function, name), f"the result of the {name} function")
 
     def value_of(self, function: Callable[..., object], name: str) -> object:
+        """Apply a key function or a tag function, without checking its result."""
         try:
             return self._apply(function)
         except TypeError as error:
@@ -66,7 +69,10 @@ class KeyedCall(NamedTuple):
         return None
 
     def _apply(self, function: Callable[..., object]) -> object:
-        """Most calls fit a key function as they are, so its signature is read only after a failure."""
+        """Call `function` with the arguments, and rewrite them if it does not accept them as they were passed.
+
+        Most calls fit as they are, so the function's signature is read only after a failure.
+        """
         args, kwargs = self._as_passed
         try:
             return function(*args, **kwargs)
@@ -110,7 +116,7 @@ def _require_json(payload: dict[str, object]) -> None:
 
 
 def _as_json(value: object) -> object:
-    """Return the very same object if it needs no conversion."""
+    """Return the value's JSON form, which is the very same object if it needs no conversion."""
     form = stored(value, "payload")
     # The marker around a converted value is no part of the key.
     return value if form is value else unwrapped(form)

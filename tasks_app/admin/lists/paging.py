@@ -31,7 +31,7 @@ BEFORE: Final = "_before"
 OLDEST: Final = "_oldest"
 SEARCH_MODE: Final = "_by"
 SCANNED_ROWS_MAX: Final = 20_000
-CANDIDATES_MAX: Final = 5_000
+CANDIDATES_MAX: Final = 5_000  # the most keys that one window takes from `Candidates`
 BATCH_ROWS: Final = 500
 
 _COMPARISONS: Final = frozenset({"exact", "in", "gt", "gte", "lt", "lte", "isnull"})
@@ -54,7 +54,7 @@ class Candidates(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """The rows that a list reads, `SCANNED_ROWS_MAX` at a time, to find those that match its filters."""
+    """Which rows a scan reads, `SCANNED_ROWS_MAX` at a time, and through which index."""
 
     rows: QuerySet[Any]
     index: str | None = None  # the index to force; the optimizer's choice may read past the range or sort all matches
@@ -67,13 +67,14 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
-    """How the matches of one request are best found."""
+    """What the filters and the search of one request have found out about how to read its matches."""
 
     is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
-    narrowed: Scanned | None = None  # the part of an index that has every match
+    # With `is_indexed`: a part of an index that has every match, but other rows too. Only that part is scanned.
+    narrowed: Scanned | None = None
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
     candidates: Candidates | None = None  # replaces the scan
-    search_mode: str | None = None
+    search_mode: str | None = None  # the mode that the URL names, or ALL_MODES
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
     # Some searches are cheaper if their condition knows the window's range of keys. Such a search sets
     # `search_in_range`. Each window applies it to `unsearched`, which are the filtered rows without the search.
@@ -106,15 +107,16 @@ class KeysetPaginator(InfinitePaginator):
 
 
 class KeysetChangeList(ChangeList):
-    """Each `…_address` is the query string of a link, or None."""
+    """A list that is paged by key. Each `…_address` is the query string of a link, or None."""
 
     first_address: str | None = None
     next_address: str | None = None
     previous_address: str | None = None
-    continue_address: str | None = None  # resumes an incomplete scan
+    continue_address: str | None = None  # the link to read on, if the scan ended before the page was full
     scanned_rows: int | None = None
-    _chosen_mode: str | None = None
-    early_modes: Sequence[tuple[Any, str]] = ()  # (label, address) of the modes in which `_read_ahead` found rows
+    _chosen_mode: str | None = None  # the URL's value of SEARCH_MODE, which links keep
+    # (label, address) for each search mode whose older matches the first page shows early, through `_read_ahead`.
+    early_modes: Sequence[tuple[Any, str]] = ()
     empty_search_notes: Sequence[str] = ()
 
     def get_filters_params(self, params: Any = None) -> Any:
@@ -176,6 +178,7 @@ class KeysetChangeList(ChangeList):
 
     @cached_property
     def active_filters(self) -> list[tuple[Any, Any, str]]:
+        """Returns (title, value, address of the list without it) for each filter in use."""
         specs = {name: spec for spec in self.filter_specs for name in spec.expected_parameters()}
         active = []
         for name, values in self.get_filters_params().items():
@@ -244,9 +247,10 @@ class KeysetChangeList(ChangeList):
         return _Page(rows, resume_at=boundary, scanned_rows=candidate_count or SCANNED_ROWS_MAX)
 
     def _read_ahead(self, request: HttpRequest, boundary: Any, room: int) -> list[Any]:
-        """Returns the matches that the shortcuts find beyond the first page's scan.
+        """Returns up to `room` matches beyond `boundary`, which the search's `shortcuts` find without a scan.
 
-        Otherwise the task with a given key could be many empty pages away. Later pages repeat these rows.
+        The first page shows them early. Otherwise a search for one old task could lead through many empty pages. Later
+        pages repeat these rows.
         """
         key, ascending = self.model_admin.keyset, self.is_oldest_first
         keys, self.early_modes = set(), []
@@ -349,6 +353,7 @@ class UnpagedChangeList(KeysetChangeList):
 
 
 def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
+    """Returns the key at which a scan has read `SCANNED_ROWS_MAX` rows, or None if there are fewer."""
     order, up_to = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
     rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
     keys = rows.order_by(order).values_list(key, flat=True)

@@ -99,8 +99,8 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
-    # Real steps are left out, because their events have the right labels. Only records from Orbit 1.0.0 need
-    # `awaited_signals`, to tell a signal wait from a sleep.
+    # Real steps are left out, because their events have the right labels. `awaited_signals` is left empty: it only
+    # tells a signal wait from a sleep in the records of Orbit 1.0.0.
     activities_by_record = {
         record.name: activity
         for activity in step_records.activities(task, awaited_signals=[])
@@ -168,6 +168,8 @@ def child_caption(child: Any) -> str:
 
 
 class Children:
+    """Counts and lists a task's children, with the states that most need attention first."""
+
     def __init__(self, parent: Task, now: datetime, *, may_read: bool) -> None:
         self.parent, self.now, self._may_read = parent, now, may_read
 
@@ -201,11 +203,12 @@ class Children:
 
     @cached_property
     def _groups(self) -> list[tuple[str, bool, int]]:
-        """A child is *handled* if it needs no operator's attention."""
+        """Returns (state, is handled, count). A child is *handled* unless it is a dead letter or UNKNOWN."""
         columns = "t.state, t.attention IS NULL, COUNT(*)"
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 
     def _read(self, counts: dict[TaskState, int], offset: int, limit: int) -> list[Task]:
+        """Reads `limit` children from `offset` on, in a list that has the states of `counts` one after another."""
         task_ids: list[str] = []
         for state, count in counts.items():
             rows_to_read = min(count - offset, limit - len(task_ids))

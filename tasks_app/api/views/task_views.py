@@ -1,6 +1,7 @@
 """Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
 
-A long poll runs its view several times, so `baseline` keeps the revision that the task must exceed between runs.
+A long poll of a task runs its view several times. Each run passes the next one its `baseline`: the revision that the
+task must exceed to end the wait.
 """
 
 import contextlib
@@ -261,7 +262,8 @@ class TaskBatch(TaskEndpoint):
     def _refuse_if_unusable(self, verdicts: set[submission.Verdict], is_over: Callable[[], bool]) -> None:
         """Fails the whole request if a revoked credential or an outage is why no item was accepted.
 
-        With a cached principal, the response would otherwise be a 200 in which every item has failed.
+        A principal from the cache was not checked against the database when the request arrived. The response would
+        therefore be a 200 in which every item has failed.
         """
         if submission.Verdict.ACCEPTED in verdicts or is_over():
             return
@@ -503,4 +505,5 @@ def _filter(query: Query, queue_id: str | None) -> TaskFilter:
 
 
 def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
+    """Leaves out `with_results`, which does not change which tasks are listed, so that a cursor stays valid."""
     return ["tasks", namespace_id, *astuple(replace(filters, with_results=False))]

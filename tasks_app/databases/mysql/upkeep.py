@@ -61,7 +61,11 @@ class MySQLUpkeep(Upkeep):
                 raise
 
     def _close_outdated_session(self, run: Callable[[str], Rows]) -> None:
-        """Closes the connection if the server is set to read-only, because that setting affects only new sessions."""
+        """Closes the connection if the server is set to read-only.
+
+        That setting affects only new sessions, so the probe's write would still succeed in this one. It now runs in a
+        new session, and fails.
+        """
         # MariaDB calls it tx_read_only before 11.1.
         sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
         variables = run(sql)
@@ -192,7 +196,8 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
 def refresh_statistics(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
     """Updates the planner's figures.
 
-    ANALYZE can block queries before MySQL 8.0.24, and can read whole MariaDB tables, so it is not run there.
+    MySQL analyzes the tables that have doubled in size, except before 8.0.24, where ANALYZE can block queries. On
+    MariaDB, ANALYZE can read whole tables, so InnoDB's own sample is used instead.
     """
     with server.cursor() as cursor:
         if server.mysql_is_mariadb:

@@ -65,15 +65,17 @@ class ReplayedItem(NamedTuple):
 def replay_many(
     principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
-    """A repeated key returns the same receipts, and retries the tasks that were rejected or not reached.
+    """Replays the matching tasks, and returns a result for each.
 
-    Errors are raised only before the first replay.
+    A repeated key returns the same receipts, and retries the tasks that were rejected or not reached. Errors are raised
+    only before the first replay.
     """
     sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
     # Callers' keys cannot contain a space, so a replay's key never collides with one of them.
     key_prefix = f"{hashlib.sha256(key.encode()).hexdigest()} "
     verb = Replay(actor, None, key_prefix, criteria.priority, Operation.TASKS_REPLAY)
-    # `run` always tries one task, so it gets none if the time is over already.
+    # `run` always tries one task, so it gets none if the time is over already. The selection's revisions are None,
+    # because the caller has seen none that could be checked.
     report = bulk_actions.run(principal, verb, {} if is_over() else dict.fromkeys(sources), is_over=is_over)
     results = dict.fromkeys(sources, NOT_ATTEMPTED)
     for source_id, result in report.results.items():
@@ -89,6 +91,7 @@ def replay_many(
 
 
 def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, actor: Actor) -> list[str]:
+    """Returns the selection that is stored with `key`. The first request makes and stores it."""
     namespace_id = principal.namespace_id
     operation = Operation.TASKS_REPLAY.value
     states = sorted(criteria.states)
@@ -166,7 +169,10 @@ def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[
 
 
 def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
-    """Compares the queue and the state in Python, so that the database cannot prefer their index to the primary key."""
+    """Returns the tasks that meet the criteria.
+
+    The queue and the state are compared in Python, so that the database cannot prefer their index to the primary key.
+    """
     open_tasks = with_ids(Task, task_ids).filter(Replay.ELIGIBLE)
     rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")
     return [

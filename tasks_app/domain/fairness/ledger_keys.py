@@ -38,14 +38,14 @@ class LedgerKeys(KeyChanges):
         if slots or before is TaskState.READY:
             change = self.of(task.queue_id, task.fairness_key)
             change.slots += slots
-            change.may_be_empty |= before is TaskState.READY
+            change.may_be_empty |= before is TaskState.READY  # It may have been the last task of its backlog.
         if slots > 0:
             self.note_claim(task.queue_id, task.fairness_key, is_started=to is TaskState.RUNNING)
         if to is TaskState.READY:
             self.note_ready(task)
 
     def note_ready(self, task: TaskRow) -> None:
-        """A task with a resource key becomes claimable only when it gets a permit."""
+        """Notes a READY task as claimable. One with a resource key becomes so only when it gets a permit."""
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
@@ -54,6 +54,7 @@ class LedgerKeys(KeyChanges):
             self.of(task.queue_id, task.fairness_key).may_be_empty = True
 
     def note_tasks_written(self) -> None:
+        """Notes that the task rows now show all changes of slots, so that a count of them needs no correction."""
         self.keyless_slots.clear()
         for queue in self.queues.values():
             for change in queue.keys.values():
@@ -90,7 +91,7 @@ def _write_ended_attempts(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]
 
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
-    """A *plain* key has no row of settings in `orbit_fairness_key`."""
+    """Returns the update that takes the freed slots off the shares of keys without a row in `orbit_fairness_key`."""
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (
@@ -103,6 +104,7 @@ def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) ->
 
 
 def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
+    """Returns the query for the backlogs of those keys that have their own settings, or limits from their queue."""
     sql = (
         f"SELECT b.fairness_key, backlog_ref, share, opens_at, {key_gates.DEFAULT_COLUMNS}, {key_gates.KEY_COLUMNS}"
         f" FROM orbit_queue q JOIN orbit_key_backlog b{backlogs.by_key_index(tx)} ON b.queue_id = q.queue_id"
@@ -114,6 +116,7 @@ def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChang
 
 
 def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Sequence[Sequence[Any]]) -> None:
+    """Stores the new `share` and `opens_at` of the backlogs that `_rows_with_settings_query` has found."""
     idle, shares = {}, {}
     for key, _, share, _, max_running, starts, per_ms, *settings in rows:
         idle[key] = key_gates.idle_gate(Defaults(max_running, starts, per_ms), KeyRow._make(settings))

@@ -22,7 +22,10 @@ class BudgetConflict(Exception):
 
 
 class KeyLimit(RunningLimit):
-    """Another transaction has paused a key, or used its last permit or start, since this one read its gate."""
+    """Another transaction has paused a fairness key, or used its last permit or start, since this one read its gate.
+
+    The ledger's flush raises it.
+    """
 
 
 class StartingTask(Protocol):
@@ -42,6 +45,8 @@ class _Usage:
 
 
 class StartLimits:
+    """The limits that apply to the starts of one transaction. Call `load`, `admit` for each task, and then `spend`."""
+
     def __init__(self) -> None:
         self._queues: dict[str, _Usage] = {}
         self._applications: dict[str, _Usage] = {}
@@ -66,7 +71,10 @@ class StartLimits:
                 usage.budget = 0
 
     def free_finished_slots(self, counters: Counters, change_of_key: Callable[[str, str], int]) -> None:
-        """Counts the attempts that this transaction has ended. Call it once, before any start."""
+        """Frees the permits of the attempts that this transaction has ended. Call it once, before any start.
+
+        `change_of_key(queue_id, key)` returns the change in the number of a fairness key's running tasks.
+        """
         for owner_id, usage in (*self._queues.items(), *self._applications.items()):
             usage.over_limit += counters.running_change(owner_id)
         for (queue_id, key), usage in self._keys.items():
@@ -80,7 +88,10 @@ class StartLimits:
         return usage is not None and usage.budget is not None
 
     def admit(self, task: StartingTask, *, is_refused: bool) -> bool:
-        """Counts the start against the budgets, unless a limit forbids it or it `is_refused` for another reason."""
+        """Returns whether the task may start, and if so counts the start against the budgets.
+
+        `is_refused` means that the caller refuses it for another reason.
+        """
         usages = self._of(task)
         for usage in usages:
             if usage.over_limit > 0:
@@ -97,7 +108,10 @@ class StartLimits:
         return {queue_id for queue_id, usage in self._queues.items() if usage.budget is not None and usage.spent}
 
     def spend(self, tx: Tx) -> None:
-        """Raises BudgetConflict. The ledger's flush spends the budgets of fairness keys."""
+        """Writes the admitted starts to the budgets of queues and applications. Raises BudgetConflict.
+
+        The ledger's flush spends the budgets of fairness keys.
+        """
         _spend(tx, "orbit_queue", "queue_id", self._queues)
         _spend(tx, "orbit_application", "application_id", self._applications)
 
@@ -135,6 +149,7 @@ class Starts(NamedTuple):
 
 
 def read_budgets(tx: Tx, application_id: str, queue_ids: Collection[str]) -> dict[str, Starts]:
+    """Returns the budgets of those that have a start rate, by the ID of the queue or application."""
     return _by_id(application_id, tx.rows(*_query(tx, application_id, queue_ids)))
 
 

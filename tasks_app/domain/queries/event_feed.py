@@ -9,8 +9,8 @@ time, `since`, and numbers and reads only the events from then on. A `since` of 
 
 An *entry* of the feed is an event or a change of an operation intent. Retention does not delete entries in the feed's
 order, so `FeedPruning` records the newest deleted ones, and `has_missed` detects a reader that had yet to get one.
-A reader is only promised the entries after its time `complete_from`. Otherwise, anything that was deleted before the
-reader began would count as missed.
+Entries that were deleted before a reader began must not count as missed. So each reader has a time, `complete_from`,
+and is *promised* only the entries after it.
 """
 
 from collections import defaultdict, deque
@@ -173,6 +173,7 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
 
 
 def assign_positions(namespace_id: str, since: int = 0) -> int:
+    """Numbers the next batch of events from `since` on, and returns how many it numbered."""
     # No position comes after `_POSITION_MAX`, so this asks only for unnumbered events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
@@ -208,7 +209,10 @@ def _assign_positions_in(tx: Tx, namespace_id: str, since: int) -> int:
 
 
 def _unnumbered_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
-    """Returns the oldest first, so that a task's later revision does not get its position before an earlier one."""
+    """Returns the IDs of the oldest events without a position.
+
+    Taking the oldest first keeps a task's later revision from getting its position before an earlier one.
+    """
     if _must_read_backwards(tx, since):
         recent = _all_unnumbered_since(tx, namespace_id, since)
         if recent is not None:
@@ -223,7 +227,10 @@ def _must_read_backwards(tx: Tx, since: int) -> bool:
 
 
 def _all_unnumbered_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
-    """Reads the index backwards, to avoid older events. Returns None if too many are recent."""
+    """Returns the IDs of all unnumbered events from `since` on, or None if there are too many.
+
+    It reads the index backwards, to avoid the older events.
+    """
     first_id = ids.id_floor(since)
     for count in _BACKWARD_READS:
         newest = tx.rows(_newest_sql(tx, count), [namespace_id])
@@ -234,6 +241,7 @@ def _all_unnumbered_since(tx: Tx, namespace_id: str, since: int) -> list[str] | 
 
 
 def _unnumbered_start(namespace_id: str, since: int) -> int | None:
+    """Returns the time at which a search for unnumbered events can start: `since`, or a later bookmark."""
     first_time = partial(_first_unnumbered_time, namespace_id, since)
     bookmark_us = start_time(("event_unsequenced", namespace_id, since), first_time) or 0
     return max(bookmark_us, since) or None
@@ -245,6 +253,7 @@ def _first_unnumbered_time(namespace_id: str, since: int, tx: Tx, start_us: int)
 
 
 def _newest_sql(tx: Tx, limit: int) -> str:
+    """Returns the query for the IDs of the newest unnumbered events."""
     index = tx.dialect.force_unique_index("event_position_unique")
     newest_first = tx.dialect.newest_nulls_first("position", "event_id")
     return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
@@ -302,7 +311,7 @@ class DeletedEntry(NamedTuple):
 
 
 def record_deleted_events(event_ids: Collection[str]) -> None:
-    """Call it in the transaction that deletes the events, while they still exist."""
+    """Notes the events in `FeedPruning`. Call it in the transaction that deletes them, while they still exist."""
     rows = with_ids(Event, event_ids).values_list(*DeletedEntry._fields)
     record_deleted_entries(FeedEntryKind.EVENT, map(DeletedEntry._make, rows))
 
@@ -336,12 +345,18 @@ def has_missed(principal: Principal, kinds: Collection[FeedEntryKind], place: Pl
 
 
 def complete_from_for_new_reader(namespace_id: str) -> int:
-    """Returns a time well after the deleted entries, so that retention can go on while the reader catches up."""
+    """Returns the time after which a new reader is promised all entries, or 0 if none was ever deleted.
+
+    It is no earlier than the start of today, so that retention can delete more old entries while the reader catches up.
+    """
     newest = FeedPruning.objects.filter(namespace_id=namespace_id).aggregate(Max("sequenced_at"), Max("unsequenced_at"))
     times = [from_datetime(time) for time in newest.values() if time is not None]
     return max(*times, start_of_day(database_now_us())) if times else 0
 
 
 def start_of_day(at_us: int) -> int:
-    """Cursors contain `complete_from`. With this rounding, an event has the same cursor for all readers of one day."""
+    """Rounds a time down to midnight UTC.
+
+    Cursors contain `complete_from`. With this rounding, an event has the same cursor for all readers of one day.
+    """
     return at_us - at_us % _US_PER_DAY

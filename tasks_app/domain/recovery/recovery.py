@@ -32,6 +32,8 @@ PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resum
 
 @dataclass
 class Report:
+    """What a recovery has done. Each counter has the number of tasks by their fate."""
+
     kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
     scheduled: Counter[Fate] = field(default_factory=Counter)  # runs due in the lost period
     lost: Counter[Fate] = field(default_factory=Counter)  # tasks that only an outbox has
@@ -77,6 +79,7 @@ def recover(
 
 
 def resume() -> int:
+    """Resumes the queues that the recovery has paused, and returns their number."""
     if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
         raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
     paused_queues = list(queues_paused_by_recovery())
@@ -107,6 +110,7 @@ def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
 
 
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
+    """Adds outbox entries to a finished recovery. That is refused once work has resumed."""
     # IDs begin with their time, so this tests that no attempt has started since the recovery.
     is_still_paused = (
         queues_paused_by_recovery().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()

@@ -8,7 +8,7 @@ from tasks_app.observability.task_metrics import Key, Names
 
 
 def names_of(keys: Collection[Key]) -> dict[Key, Names]:
-    """Names never change, so the caller may keep them."""
+    """Returns the names for each (queue ID, `handler_ref`). Names never change, so the caller may keep them."""
     queue_rows = Queue.objects.filter(pk__in={queue_id for queue_id, _ in keys}).values_list("pk", *FULL_NAME)
     queues = {queue_id: Names(*names) for queue_id, *names in queue_rows}
     handlers = dict(Handler.objects.filter(pk__in={ref for _, ref in keys}).values_list("pk", "handler"))

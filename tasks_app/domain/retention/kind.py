@@ -41,7 +41,7 @@ class Found(NamedTuple):
 class Scan(Enum):
     """What a round reads of a kind's table."""
 
-    FROM_START = auto()  # It keeps no position for this kind.
+    FROM_START = auto()  # Every round starts at `start_after`, because the rounds keep no position for this kind.
     FROM_LAST_ROUND = auto()  # The IDs rise with time, so it continues where the last round ended.
     ONCE_PER_REVISIT = auto()  # `find` reads the whole table, which is too slow for every round.
 
@@ -51,20 +51,23 @@ Find = Callable[[Tx, Any, int, int], Found]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """`find(tx, after, cutoff, size)` examines up to `size` rows after the ID `after`.
+    """The rows with one retention period, and the functions that find and delete them.
+
+    `find(tx, after, cutoff, size)` examines up to `size` rows after the ID `after`.
 
     `delete(tx, row_ids, cutoff)` returns the number that it deleted.
     """
 
     name: str
-    days: Callable[[], int]
+    days: Callable[[], int]  # returns the retention period
     find: Find
     delete: Callable[[Tx, Sequence[Any], int], int]
     scan: Scan = Scan.FROM_START
     start_after: Any = BEFORE_ALL_IDS  # 0 for integer IDs
     # Stores the ID up to which nothing is left to delete, for a `find` that skips those rows itself.
     save_position: Callable[[str], None] | None = None
-    find_overdue: Find | None = None  # replaces `find` in `is_behind`
+    # Replaces `find` in `is_behind`, if the oldest rows would not show whether retention lags.
+    find_overdue: Find | None = None
 
 
 def cutoff_of(days: int) -> int:
@@ -79,6 +82,7 @@ def assumed_now(cutoff: int, days: int) -> int:
 def oldest_rows(
     tx: Tx, table: str, id_column: str, columns: str, after: str, cutoff: int, size: int
 ) -> tuple[list[Row], Any]:
+    """Returns the next `size` rows from before the cutoff, and the ID to continue after, or None at the end."""
     in_range = f"{id_column} > %s AND {id_column} < %s"
     rows = tx.rows(
         f"SELECT {id_column}, {columns} FROM {table} WHERE {in_range} ORDER BY {id_column} LIMIT {size}",

@@ -34,6 +34,7 @@ def find_namespace(application: str, namespace: str) -> Namespace:
 
 
 def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dict[str, str]:
+    """Returns the IDs of the namespace's queues by name. `names` limits them to a credential's queue scope."""
     queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
     found = dict(queues.order_by("queue_id").values_list("name", "queue_id"))
     if names is None:
@@ -54,7 +55,7 @@ class NamespaceSettings:
 
 
 def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
-    """Returns the ID, and whether the application was created."""
+    """Creates the application unless it exists. Returns its ID, and whether it was created."""
     require_name("application", name)
     existing = Application.objects.select_for_update().filter(name=name).first()
     if existing is not None:
@@ -66,7 +67,7 @@ def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
 
 
 def ensure_namespace(tx: Tx, application_id: str, name: str, settings: NamespaceSettings, *, actor: Actor) -> str:
-    """An existing namespace is locked, and keeps its settings."""
+    """Creates the namespace unless it exists, and returns its ID. An existing one is locked, but not changed."""
     require_name("namespace", name)
     require_name("environment", settings.environment)
     existing = Namespace.objects.select_for_update().filter(application_id=application_id, name=name).first()
@@ -89,7 +90,10 @@ def require_default_priority(policy: Policy, priority: int | None) -> None:
 
 
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:
-    """`start_rate` is (starts, per_ms), and None removes a quota. Tasks that were admitted are not affected."""
+    """Changes the given quotas.
+
+    `start_rate` is (starts, per_ms), and None removes a quota. Tasks that were admitted are not affected.
+    """
     if not quotas:
         return
     for name in ("max_unfinished", "max_running"):
@@ -119,7 +123,9 @@ def budget_of(row: Application | Queue) -> StartBudget | None:
 
 
 def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *, actor: Actor) -> None:
-    """None removes any limit except `resource_limit`. Admitted work is unaffected.
+    """Changes the given limits.
+
+    None removes any limit except `resource_limit`. Admitted work is unaffected.
 
     Tasks that a higher `resource_limit` admits are claimable when this returns.
     """

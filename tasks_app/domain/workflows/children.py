@@ -31,7 +31,7 @@ from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.states import TaskState
 
-SWEEP_ROWS = 20_000
+SWEEP_ROWS = 20_000  # the most waiting parents that one step of the sweep checks
 HINT_BATCH_SECONDS = 0.05  # between two checks of hints, so that a stream of them is checked in batches
 FLOW_HANDLER = "orbit.flow"
 _HINTS_MAX = 10_000  # further ones are left to the sweep
@@ -42,11 +42,11 @@ _PARENTS_PER_QUERY: Final = 500
 
 
 class ParentWaker:
-    """A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
+    """Wakes waiting parents. A maintenance loop calls `step` every second, and whenever `wakeup` is set."""
 
     def __init__(self) -> None:
         self.wakeup = threading.Event()
-        self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
+        self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)  # the IDs of parents of which a child has ended
         self._is_listening = False
         self._next_check_at = 0.0
         self._after = ""  # the child ID where the sweep continues
@@ -127,7 +127,7 @@ def flows_among(task_ids: Collection[str]) -> set[str]:
 class Unfinished(NamedTuple):
     cancelable: int
     unknown: int  # These stay unfinished after a cancel, until they are reconciled.
-    is_complete: bool
+    is_complete: bool  # False if the count stopped at one of its limits
 
 
 def child_counts(principal: Principal, task_id: str) -> dict[str, int]:

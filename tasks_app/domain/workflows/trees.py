@@ -78,6 +78,8 @@ class Cancel:
 
 @dataclass(slots=True)
 class Cancellations:
+    """The results of a cancel. The keys of its dictionaries are the IDs of roots."""
+
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     errors: dict[str, OrbitError] = field(default_factory=dict)
     descendants: int = 0  # how many were canceled or asked to stop
@@ -85,7 +87,8 @@ class Cancellations:
     refused: dict[str, set[str]] = field(default_factory=dict)
     spared: set[str] = field(default_factory=set)  # the roots that were left alone, together with their descendants
     too_late: dict[str, OrbitError] = field(default_factory=dict)  # the roots that had ended without being canceled
-    reached: set[str] = field(default_factory=set)  # the roots with a descendant that is unfinished or canceled
+    # The roots with a descendant that is unfinished or canceled. Their cancel is not refused for being `too_late`.
+    reached: set[str] = field(default_factory=set)
 
     @property
     def refused_ids(self) -> list[str]:
@@ -95,7 +98,7 @@ class Cancellations:
         return [task_id for task_id, its_outcome in self.outcomes.items() if its_outcome is outcome]
 
     def leading(self, task_ids: Sequence[str]) -> list[str]:
-        """Returns the tasks before the first one that is UNFINISHED or was not reached."""
+        """Returns the start of `task_ids`, up to the first task that is UNFINISHED or has no outcome."""
         return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
 
     def update(self, later: Cancellations) -> None:
@@ -194,6 +197,8 @@ def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
 
 
 class _Pass:
+    """One of the two passes of a cancel: it cancels the roots, and then their descendants by generation."""
+
     def __init__(self, principal: Principal, cancels: Mapping[str, Cancel], *, is_first: bool) -> None:
         self._principal = principal
         self._cancels = cancels
@@ -223,11 +228,12 @@ class _Pass:
         return done
 
     def _walk(self, roots: Mapping[str, Root], done: Cancellations, is_over: Callable[[], bool]) -> bool:
-        """Returns False if the time ran out."""
+        """Cancels the descendants of the roots. Returns False if the time ran out."""
         walk = TreeWalk(self._principal, roots)
         return self._cancel_generations(walk, walk.generations(self._canceled_ids & roots.keys()), done, is_over)
 
     def _continue_walk(self, root_id: str, root: Root, done: Cancellations, is_over: Callable[[], bool]) -> bool:
+        """Like `_walk`, but starts at the remainders that earlier calls have stored for this root."""
         walk = TreeWalk(self._principal, {root_id: root})
         while not (done.descendants and is_over()):
             task_ids = take_remainder(root_id, root)
@@ -253,6 +259,7 @@ class _Pass:
         return True
 
     def _cancelable(self, generation: Sequence[Member], done: Cancellations) -> list[Member]:
+        """Returns the members that may be canceled, and notes in `done` which roots are `reached` or `refused`."""
         cancelable = []
         for member in generation:
             if member.state in CANCELABLE or (member.state == TaskState.CANCELED and member.superseded_by is None):
@@ -268,6 +275,7 @@ class _Pass:
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
         done = Cancellations()
         ledger = Ledger(tx)
+        # This keeps new calls from joining a task while its calls with a tag are withdrawn.
         merged_calls.lock_unique_keys_of([task_id for task_id in task_ids if self._cancels[task_id].calls.tags])
         locked = lock(tx, task_ids)
         rows = []
@@ -298,8 +306,8 @@ class _Pass:
     def _spared_roots(self, rows: Sequence[TaskRow]) -> set[str]:
         """Withdraws the cancels' calls, and returns the locked roots that must not be canceled.
 
-        Those are the tasks that other calls want, and the children that undo their parent's work, unless the cancel
-        names them by reference.
+        A task is spared if other calls still want it. So is a child that undoes its parent's work, if the cancel
+        selects it only by its tag or its parent, and not by the reference of its call.
         """
         calls_by_task = {
             row.task_id: self._cancels[row.task_id].calls

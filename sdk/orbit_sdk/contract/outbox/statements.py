@@ -19,10 +19,12 @@ _NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
-    """Apply the changes to the entries that meet the condition `guard`.
+    """Apply the changes to the entries that meet the SQL condition `guard`.
 
-    Locked entries are skipped and then updated one by one. Waiting for one while holding others could deadlock with a
-    transaction that cancels several tasks. An entry that has left its state fails `guard`, so later passes skip it.
+    The changes must make an entry fail `guard`, so that each of the passes below skips those that are done.
+
+    Locked entries are skipped at first, and then updated one by one. Waiting for one while holding others could
+    deadlock with a transaction that cancels several tasks.
     """
     if not changes:
         return
@@ -44,7 +46,7 @@ def _update_one_by_one(database: Any, changes: Mapping[int, Changes], guard: str
 
 
 def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
-    """`ids` must not be empty."""
+    """Delete rows of the table `name`, and return their number. `ids` must not be empty."""
     table = by_index(database, "PRIMARY", name)
     if database.vendor == "mysql":
         # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
@@ -58,7 +60,10 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
 
 
 def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
-    """`entry_ids` must not be empty. A table is touched only if needed, because the relay may have no grant on it."""
+    """Delete the entries' tags and places. `entry_ids` must not be empty.
+
+    A table is touched only if a request needs it, because the relay may have no grant on that table.
+    """
     requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
         for member, table, column in (("tags", TAG_TABLE, "entry_id"), ("sequence_key", PLACE_TABLE, "id")):
@@ -154,7 +159,7 @@ def id_list(ids: Iterable[int]) -> str:
 
 
 def with_storable_text[ResultT](execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
-    """If the database cannot store a character, try again with escaped text."""
+    """Run `execute(statement, *values)`. If the database cannot store a character, try again with escaped text."""
     try:
         return execute(statement, *values)
     except Exception as error:

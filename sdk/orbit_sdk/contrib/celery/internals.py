@@ -39,6 +39,7 @@ _interceptors: ContextVar[dict[tuple[int, str], Interceptor]] = ContextVar("orbi
 _deferred_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_deferred_errbacks")
 _installing = threading.Lock()
 
+# The names without which the integration cannot be installed in any process.
 INSTALLATION_NAMES = (
     Names("celery._state", ("_get_active_apps",)),
     Names("celery.app.task:Task", ("annotate",)),
@@ -54,6 +55,7 @@ _WORKER_NAMES = (
 # `Controller` overrides or calls these.
 _WORKER_HOOKS = ("Blueprint", "install_platform_tweaks", "on_before_init", "on_close", "on_consumer_ready", "on_start")
 _WORKER_CLASS = Names("celery.apps.worker:Worker", _WORKER_HOOKS)
+# A given process may never use these, so a missing one causes only a warning.
 _OTHER_NAMES = (
     Names("celery._state", ("_get_current_app",)),
     Names("celery.app.annotations", ("_first_match", "_first_match_any")),
@@ -80,7 +82,10 @@ def check_worker() -> None:
 
 
 def library_problems() -> list[str]:
-    """List missing names and an unsupported Celery version, which pip prevents only with the SDK's extra."""
+    """List missing names and an unsupported Celery version, for the system check.
+
+    pip enforces the version only if the SDK was installed with its extra for Celery.
+    """
     problems = problems_in([*_project_names(), *_WORKER_NAMES, _WORKER_CLASS])
     if not (5, 3, 6) <= celery.VERSION[:3] < (6,):
         problems.append(f"celery {celery.__version__} is outside the supported range, >=5.3.6,<6")
@@ -94,7 +99,7 @@ def _project_names() -> Iterator[Names]:
 
 
 def canvas_classes() -> tuple[type[Signature], ...]:
-    """The operator `|` creates `_chain`, the base class of `chain`."""
+    """Return the classes of chains, groups and chords. The operator `|` creates `_chain`, the base of `chain`."""
     return celery.canvas._chain, celery.group, celery.chord
 
 
@@ -149,6 +154,7 @@ def fail_creation(worker: Any, error: Exception) -> None:
 
 
 def replace_default_control(path: str) -> None:
+    """Make the class at `path` provide `app.control`, in every app that has not chosen its own."""
     Celery.control_cls = path
     for app in all_apps():
         if app.control_cls == _DEFAULT_CONTROL:
@@ -196,7 +202,10 @@ def prepare_tracing(app: Celery, hostname: str) -> None:
 
 
 def set_up_child_logging(app: Celery, hostname: str) -> None:
-    """A forked child keeps its worker's setup, unless the name of the log file contains the child's index."""
+    """Set up Celery's logging in a child process.
+
+    A forked child keeps its worker's setup, unless the name of the log file contains the child's index.
+    """
     path = os.environ.get("CELERY_LOG_FILE") or None
     if path and "%i" in path.lower():
         app.log.already_setup = False
@@ -292,7 +301,10 @@ def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str
 
 
 def build_tracers(app: Celery, hostname: str) -> None:
-    """Call this before threads run tasks, because building a tracer changes its task object for a moment."""
+    """Build and cache the tracers of all tasks.
+
+    Call this before threads run tasks, because building a tracer changes its task object for a moment.
+    """
     _wrap_celery()
     for task in app.tasks.values():
         for is_start in (True, False):
@@ -334,7 +346,7 @@ def has_receivers(signal: Any) -> bool:
 
 
 def received_format() -> str:
-    """Projects may replace the format, so it is read each time."""
+    """Return the format of the log line "Task received". Projects may replace it, so it is read each time."""
     return str(trace.LOG_RECEIVED)
 
 

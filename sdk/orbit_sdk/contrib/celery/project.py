@@ -36,6 +36,7 @@ def require_django() -> None:
 
 
 def orbit_backend() -> SendsToOrbit:
+    """Return the backend that carries Celery's messages: the one with the option CELERY_APP, or else the first."""
     backends = list(orbit_backends().values())
     if not backends:
         raise ConfigError(f"{APP!r} needs an OrbitBackend in the setting TASKS")
@@ -46,6 +47,7 @@ def orbit_backend() -> SendsToOrbit:
 
 
 def celery_app() -> Celery:
+    """Return the app that `celery --app` or CELERY_APP names, or else one whose broker is Orbit."""
     if this_process.app is not None:
         return this_process.app
     name = _app_name()
@@ -106,7 +108,7 @@ def _named_app(name: object) -> Celery:
 
 @cache
 def all_tasks(app: Celery) -> Mapping[str, Task]:
-    """Import every module that a worker would import. Raises ConfigError."""
+    """Return the app's tasks, after importing every module that a worker would import. Raises ConfigError."""
     return _import_tasks(app)
 
 
@@ -137,7 +139,10 @@ def _task_of_other_app(name: str) -> Task | None:
 
 
 def configured_queues(app: Celery) -> list[Queue]:
-    """Return the queues without reading `app.amqp.queues`, after which Celery would ignore changes of the settings."""
+    """Return the queues of `task_queues`.
+
+    This avoids `app.amqp.queues`, because once that is read, Celery ignores later changes of the settings.
+    """
     return list(app.amqp.Queues(app.conf.task_queues).values())
 
 
@@ -190,5 +195,5 @@ this_process = _ThisProcess()
 
 
 def this_worker() -> Identity:
-    """Without a worker, as in a test, the identity has Celery's default name."""
+    """Return this process's worker. Without one, as in a test, the identity has Celery's default name."""
     return this_process.identity or Identity(str(default_nodename(None)), os.getpid())

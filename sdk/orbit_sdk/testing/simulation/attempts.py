@@ -38,7 +38,10 @@ class _Deadline(dict[str, Any]):
 
 
 class LocalAttempt:
-    """`crash_at` simulates a crash: (step, "after") once the step is recorded, or (step, "report") just before."""
+    """An attempt whose steps are recorded in memory. `steps` has the results that earlier attempts recorded.
+
+    `crash_at` simulates a crash: (step, "after") once the step is recorded, or (step, "report") just before.
+    """
 
     def __init__(
         self,
@@ -131,11 +134,14 @@ class LocalAttempt:
 
 
 def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
+    """Return the task as a worker receives it."""
     first = task
     while first.replayed_from is not None:
         first = store.tasks[first.replayed_from]
     offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-    # The origin names the task's completion records. Its replays share it, so that they find the same ones.
+    # The *origin* names the task's completion records, and its replays share it so that they find the same ones. Its
+    # form is `<digest>:<seconds>`. A server's digest survives a restore, but here the first task's ID is enough.
     origin = f"{first.task_id}:0"
+    # Unlike `first`, this does not reach back past a replay that started over.
     offer["first_task_id"] = task.first_task_id
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

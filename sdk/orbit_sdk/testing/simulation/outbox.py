@@ -29,7 +29,10 @@ _TASK_MEMBERS = {"queue_id", *(field.name for field in fields(SubmitTask))}
 
 
 class OutboxRows:
-    """`submit` accepts a task as `Store.accept` does, and `resolve` returns the ID for a task's reference."""
+    """Serves the outbox's routes.
+
+    `submit` accepts a task as `Store.accept` does, and `resolve` returns the ID for a task's reference.
+    """
 
     def __init__(
         self, store: Store, plans: StoredPlans, submit: Callable[..., Json], resolve: Callable[[str], str]
@@ -45,6 +48,7 @@ class OutboxRows:
         return self._deliver(request.body or b"")
 
     def _tasks_wanted_with_tag(self, tag: str) -> list[str]:
+        """List the unfinished shared tasks that have a call with this tag which has not been canceled."""
         store = self._store
         shared_ids = {*store.joined_calls, *(task.superseded_by for task in store.tasks.values())}
         return [
@@ -123,10 +127,11 @@ class OutboxRows:
         return Answer(Status.DONE)
 
     def _change_schedule(self, row: Json, position: Position) -> Answer:
-        names = {row["name"], *row["deleted"]}
+        names = {row["name"], *row["deleted"]}  # `deleted` lists the schedules that this change removes.
         if not any(position.precedes(self._store.positions.get(name)) for name in names):
             self._store.positions |= dict.fromkeys(names, position)
             if "task" in row:
+                # The token marks a task that may have run before a restore, but this schedule's runs are in the future.
                 task = {name: value for name, value in row["task"].items() if name != "restore_token"}
                 self._plans.set(row["name"], row["times"], task)
             for name in row["deleted"]:

@@ -25,7 +25,7 @@ class PollingClient(OrbitClient):
 
 
 class AsyncPollingClient(AsyncOrbitClient):
-    """It polls through the blocking client `orbit`, which does no I/O."""
+    """The async form of `PollingClient`. It polls through the blocking client `orbit`, which does no I/O."""
 
     orbit: OrbitClient
 
@@ -49,7 +49,10 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 
 
 def _new_frames(orbit: OrbitClient, subscription: Subscription, depths: dict[str, object]) -> Iterator[bytes]:
-    """`depths` has the backlog that was last yielded for each queue, and is updated here."""
+    """Yield the frames since the subscription's cursor.
+
+    `depths` has the backlog that was last yielded for each queue, and is updated here.
+    """
     page = orbit.events(after=subscription.cursor)
     if subscription.events:
         for event in page.items:

@@ -15,6 +15,7 @@ _VARIABLE = "_ORBIT_CHILD_LOGGING"
 
 
 def repeat_in_children(set_up: Callable[..., None], **arguments: str | int | None) -> None:
+    """Make each child call `set_up(**arguments)`. It must be a module-level function."""
     os.environ[_VARIABLE] = json.dumps([os.getpid(), f"{set_up.__module__}:{set_up.__name__}", arguments])
 
 

@@ -36,8 +36,8 @@ _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the
 
 @dataclass
 class _History:
-    blocked_seconds: float = 0.0
-    is_blocking: bool = False
+    blocked_seconds: float = 0.0  # It is reset when an attempt ends without having blocked the loop.
+    is_blocking: bool = False  # `blocked_seconds` has reached BLOCKING_SECONDS. This is never reset.
     keeps_connections: bool = False  # An attempt has left a socket open, which is bound to the shared loop.
 
 
@@ -46,7 +46,7 @@ class _Run:
     name: str
     has_blocked: bool = False
     sockets: dict[int, int | None] = field(default_factory=dict)  # the inode of each socket it used, by descriptor
-    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)
+    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # the asyncio tasks to cancel when it ends
 
     def has_connections(self) -> bool:
         return any(_inode(descriptor) == inode for descriptor, inode in self.sockets.copy().items())
@@ -68,7 +68,7 @@ class _LastingLoop:
         self._entry = threading.Lock()
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
-        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}
+        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}  # the attempt to which each asyncio task belongs
         self._needs_watching = threading.Event()
         self._blocked_seconds = 0.0  # how long the current probe has been unanswered
 
@@ -109,7 +109,7 @@ class _LastingLoop:
         if _current.get() is not None or is_in_event_loop():
             return None
         blocked_seconds_max = WAIT_SECONDS_MAX
-        if task.attempt_timeout_ms is not None:
+        if task.attempt_timeout_ms is not None:  # The wait must leave most of the timeout to the task.
             blocked_seconds_max = min(blocked_seconds_max, task.attempt_timeout_ms / 1000 / 4)
 
         def wait_unless_blocked(wait: Callable[..., bool]) -> bool:

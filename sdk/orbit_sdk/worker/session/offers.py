@@ -26,11 +26,11 @@ STALL_SECONDS_MAX = 0.07
 # Even while tasks keep finishing, it is released once a task has waited for this long.
 WAIT_SECONDS_MAX = 0.2
 REFILL_SECONDS_MAX = 0.2  # The estimate is capped, so that a slow database does not make a worker hoard tasks.
-REVIEW_SECONDS = 0.02
+REVIEW_SECONDS = 0.02  # between two reviews of the reserve's size
 SUSPENSION_SECONDS = 1.0  # The reserve stays empty this long after the offer of a limited task.
-TASKS_PER_SLOT_MAX = 6
+TASKS_PER_SLOT_MAX = 6  # in the reserve
 _AVERAGED_REFILLS = 16  # the span of the moving average
-_GROWTH_MIN = 1.25
+_GROWTH_MIN = 1.25  # The reserve grows only by more than this factor.
 
 
 class Offers:
@@ -58,7 +58,7 @@ class Offers:
         unsent_finishes = self._outgoing.next_finishes()
         predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
         while (offer := slots.next_offer()) is not None:
-            if offer.phase is Phase.STARTED_AHEAD:
+            if offer.phase is Phase.STARTED_AHEAD:  # a started offer, which needs no `start`
                 slots.take_offer()
                 self._run(offer, now)
                 continue
@@ -95,7 +95,10 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Offers do not name their fairness key, so even a key's hold releases all offers of the queue."""
+        """Release the offers that may be affected by the hold for which `attempt` has asked.
+
+        Offers do not name their fairness key, so even a key's hold releases all offers of the queue.
+        """
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
 
@@ -135,7 +138,10 @@ class Reserve:
         self._review_if_empty(now)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
-        """A *limited* task counts against a limit, so it would hold up others while it waits for a slot."""
+        """Note an offer, and suspend the reserve if its task is limited.
+
+        A *limited* task counts against a limit, so it would hold up others while it waits for a slot.
+        """
         if is_limited:
             self._suspended_until = now + SUSPENSION_SECONDS
             self.review_at = now
@@ -147,8 +153,9 @@ class Reserve:
             self.review_at = now
 
     def review(self, now: float, waiting_since: float | None) -> bool:
-        """Update `size`, and return whether to release the tasks without a slot, the oldest of which has waited since
-        `waiting_since`.
+        """Update `size`, and return whether to release the tasks that have no slot.
+
+        `waiting_since` is when the oldest of them was offered, or None if there is none.
         """
         is_suspended = now < self._suspended_until
         must_release = waiting_since is not None and (is_suspended or now > self._release_at(waiting_since))
@@ -171,6 +178,6 @@ class Reserve:
         return min(stalled_at, overdue_at)
 
     def _resize(self, target_size: int) -> None:
-        """Ignore a small change: each costs a message, and shrinking makes the server revoke tasks."""
+        """Set `size`, unless the change is small: each costs a message, and shrinking makes the server revoke tasks."""
         if target_size > self.size * _GROWTH_MIN or target_size <= self.size // 2:
             self.size = min(target_size, self._size_max)

@@ -25,7 +25,7 @@ from orbit_sdk.worker.stopping.exit_reports import abandon_leftovers, limit_exit
 from orbit_sdk.worker.supervision.supervisor import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice, ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
-SIGNAL_AGAIN_SECONDS = 1.0
+SIGNAL_AGAIN_SECONDS = 1.0  # between the signals with which a child that has no worker yet stops itself
 LEFTOVER_SECONDS = 5.0  # how long the exit waits for threads that tasks left behind
 
 
@@ -39,6 +39,7 @@ class SupervisedProcess:
 
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
+        """Connect to the supervisor that started this process, or return None if there is none."""
         if SOCKET_VARIABLE not in os.environ:
             return None
         return cls(_inherited_socket(SOCKET_VARIABLE), _inherited_socket(PULSE_VARIABLE), options)
@@ -48,7 +49,7 @@ class SupervisedProcess:
         threading.Thread(target=self._watch_supervisor, name="orbit-supervisor", daemon=True).start()
 
     def run(self, worker: Worker, *, json: bool) -> int:
-        """Return the number of attempts left unfinished."""
+        """Run the worker, and return the number of attempts that it left unfinished."""
         self._worker = worker
         # A service manager signals every process, so a repeated signal must not cut the drain short.
         handle_stop_signals(lambda *_: self._request_stop())
@@ -70,7 +71,8 @@ class SupervisedProcess:
         finally:
             # Python removes signal handlers as it exits. A signal would then kill the process, and look like a crash.
             handle_stop_signals(signal.SIG_IGN)
-            # A thread that a task left behind must not delay the replacement.
+            # A thread that a task left behind must not delay the replacement. The first call limits the wait for such
+            # threads, and the second limits the whole exit, in which Python also joins the threads of executors.
             status = 0 if unfinished == 0 else 1
             abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=status)
             limit_exit_time(status=status, after=LEFTOVER_SECONDS)

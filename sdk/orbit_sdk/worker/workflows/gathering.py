@@ -121,12 +121,16 @@ class Gathers:
                 yield from self._journal.record(parts.next_step_name, part)
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         elif parts.has_part_of(self._task_id):
-            # Only other tasks fill the queue now, and their end does not wake this one.
+            # Only other tasks fill the queue now, and their end does not wake this one. So it polls, and waits one
+            # second longer with each attempt.
             pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
             raise self._waits.suspended(until=self._now() + pause) from None
 
     def _match_children(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
-        """Return each child's position among the recorded ones. A record of 1.0.0 has an empty fingerprint."""
+        """Return each child's position among the recorded ones, or fail if the children have changed.
+
+        `fingerprint` is empty in a record of release 1.0.0.
+        """
         if len(task_ids) != len(gather.children):
             raise children_changed(gather.name)
         same_order = range(len(task_ids))
@@ -225,8 +229,8 @@ class GatherNames:
         if not children:
             return step_codec.gather_name(own_number, scope)
         begun = self._begun(scope)
-        # Named gathers use up numbers too, so a deploy can shift them. So first try the earliest unreached
-        # gather, whatever its number.
+        # A named gather uses up a number too, so a deploy that adds or removes one shifts the later numbers. The
+        # earliest unreached gather is therefore tried first, whatever its number.
         if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
             return begun[min(begun)]
         # In the records of releases before 2.0.0, the calls in branches have used up numbers as well.
@@ -268,6 +272,8 @@ class GatherNames:
 
 
 class GatherParts:
+    """The recorded parts of one gather."""
+
     def __init__(self, name: str, done: Mapping[str, Any]) -> None:
         self._gather = name
         self._parts: list[GatherPart] = []
@@ -305,7 +311,7 @@ class GatherParts:
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    """`task_ids` must be in ascending order."""
+    """Return a part's record. `task_ids` maps positions to children, and must be in ascending order."""
     return GatherPart(parent_id, order, task_ids).encode()
 
 

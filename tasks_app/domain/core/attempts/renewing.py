@@ -35,6 +35,7 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
         if row is None:
             refused_row = tasks.rows.get(item.ref.task_id)
             _keep_place(ledger, refused_row, item.ref)
+            # The attempt's code still runs, so an inquiry must not yet conclude that it had no effect.
             inquiry_rows.restart_wait(tx, refused_row, item.ref, is_running=True)
             results.append(replace(tasks.refusal(item.ref), may_continue=attempt_id in may_continue))
             continue
@@ -63,11 +64,13 @@ def _keep_place(ledger: Ledger, row: TaskRow | None, ref: AttemptRef) -> None:
 
 
 def lease_end(row: TaskRow, now_us: int) -> int:
+    """Returns the end of a lease that is granted now. `stop_by` is the task's time limit plus a grace period."""
     end = now_us + settings.ORBIT.lease_ms * US_PER_MS
     return end if row.keeps_place else min(end, row.stop_by)
 
 
 def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str]) -> set[str]:
+    """Returns the tasks whose attempt may write another PROGRESS event, given those of the last lease period."""
     if not task_ids:
         return set()
     index = tx.dialect.force_index("event_of_task")

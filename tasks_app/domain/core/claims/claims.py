@@ -75,7 +75,7 @@ def _claim_in(
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
     selection.limit_to_share(candidates)
     for round_number in range(_ROUNDS_MAX):
-        # Without an offer, a claim gets two rounds, however slow they are.
+        # Once its time is up, a claim stops if it has an offer. Without one, it gets two rounds, however slow.
         may_stop_early = bool(selection.offers) or round_number > 1
         if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True
@@ -139,6 +139,8 @@ def committed(outcome: ClaimOutcome) -> None:
 
 
 class Taken(Enum):
+    """How much of its candidates a round has taken."""
+
     EVERYTHING = auto()  # No candidate is left that the claim could take.
     ALL_CHOSEN = auto()  # It got every task that it chose, but there were further candidates.
     FEWER = auto()  # Some tasks were expired, blocked or locked by others.
@@ -202,6 +204,7 @@ class Selection:
         return [candidate for candidate in candidates if candidate.task_id not in self._capacity.contention.passed]
 
     def take(self, candidates: Sequence[Candidate]) -> Taken:
+        """Runs one round: chooses among the candidates, locks them, and adds those that it can assign to `offers`."""
         chosen = self._choose(candidates)
         if not chosen:
             return Taken.EVERYTHING

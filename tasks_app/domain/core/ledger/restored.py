@@ -33,7 +33,10 @@ def restore_error(step_details: str | None = None) -> str:
 
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
-    """Leaves a marked task to be reconciled. `step_details` names its open step, if any."""
+    """Makes a marked task UNKNOWN, and opens an inquiry about whether it ran after the backup.
+
+    `step_details` is the JSON for the error's details, and names the task's open step, if any.
+    """
     if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
         return  # That record is in the project's database, so it also shows whether the task ran after the backup.
     was_unknown = row.state is TaskState.UNKNOWN
@@ -48,7 +51,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)
     if row.steps == Steps.OPEN:
-        # This asks only the open step's reconcile function, if it has one.
+        # Only the open step's own reconcile function can decide, if it has one. UNDECLARED rules out the task's.
         inquiry_rows.open_if_declared(ledger.tx, row, UNDECLARED)
     else:
         inquiry_rows.open_inquiry(ledger.tx, row, InquiryKind.RESTORED)
@@ -74,7 +77,10 @@ def _is_looking_for_completion_record(row: TaskRow) -> bool:
 
 
 def must_not_start(row: TaskRow) -> bool:
-    """Whether a task that comes due for its first attempt is marked, and is not safe to repeat."""
+    """Whether a task that is due for its first attempt must become UNKNOWN instead.
+
+    That is so if it is marked (`may_have_run`) and is not safe to repeat.
+    """
     return row.may_have_run and row.retry_mode == RetryMode.NEVER and not row.attempts
 
 

@@ -39,6 +39,7 @@ class Record(NamedTuple):
 
 
 def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt | None:
+    """Returns the receipt for a duplicate, or None if the digests conflict."""
     if bytes(record.digest) != digest:
         return None
     principal.require_queue(record.queue_id)
@@ -85,7 +86,7 @@ def _has_policy_changed(principal: Principal, since: Record) -> bool:
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Returns None unless the caller chose the key."""
+    """Returns the call digest, or None if the key is not one that a caller chose for a submission."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_generated_key(submission.key):
@@ -94,6 +95,7 @@ def call_digest_of(submission: Submission, policy: Policy) -> str | None:
 
 
 def conflict_details(principal: Principal, record: Record, submission: Submission) -> dict[str, Any]:
+    """Returns the details for an idempotency conflict. They have `different_options` only if the call is the same."""
     if not principal.in_scope(record.queue_id):
         return {}
     details: dict[str, Any] = {"task_id": record.task_id}
@@ -108,7 +110,10 @@ def conflict_details(principal: Principal, record: Record, submission: Submissio
 def find_receipt(
     principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
 ) -> Receipt | None:
-    """Finds a receipt without a submission, which a repeated replay cannot build if its original was pruned."""
+    """Returns the receipt of an earlier request with this key and digest, if there is one.
+
+    It needs no `Submission`, because a repeated replay cannot build one if its original was pruned.
+    """
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)

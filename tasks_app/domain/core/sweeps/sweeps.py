@@ -95,8 +95,8 @@ def _apply_due_transition(
 ) -> bool:
     """Applies what is due to one locked task, or returns False if nothing is due any more.
 
-    `due_since` is when a task was first due, if its worker or Orbit has delayed it since. `next_check_at` is set while
-    a canceled task with the same unique key is still running.
+    `due_since` is when a task was first due, if its worker or Orbit has delayed it since. With `next_check_at`, the
+    task must wait until then, because a canceled task with the same unique key is still running.
     """
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
@@ -130,7 +130,10 @@ def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, next_ch
 
 
 def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: BatchSelector) -> int:
-    """Raises only the errors that no row has caused."""
+    """Applies `sweep` to the due tasks, splitting the parts that fail. Returns how many tasks it changed.
+
+    An error that no row can have caused is raised.
+    """
     changed = 0
     parts: list[Part] = [*selector.split_off_earlier_failures(due)]
     while parts:
@@ -151,6 +154,7 @@ def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: Ba
 
 
 def _split_or_skip(failed: Part, error: Exception, selector: BatchSelector) -> list[Part]:
+    """Returns the smaller parts to try next, or none if the cause is isolated and will be skipped."""
     applications = _by_application(failed)
     if len(applications) > 1:
         return applications
@@ -181,6 +185,7 @@ class Sweeper:
         self._rests_until = 0.0
 
     def step(self) -> bool:
+        """Sweeps one batch. Returns True to be called again at once."""
         if not self._is_listening:
             self._is_listening = True
             subscribe(self._on_hint)

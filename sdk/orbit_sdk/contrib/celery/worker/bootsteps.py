@@ -51,8 +51,8 @@ class Bootsteps:
         self._kinds = in_order(steps)
         # This keeps every step alive, because signals hold only weak references to a step's receivers.
         self.steps: dict[str, Step] = {}
-        self._visited: list[Step] = []  # includes the steps that failed to start
-        self._started: list[Step] = []
+        self._visited: list[Step] = []  # those whose `start` was called, even if it failed
+        self._started: list[Step] = []  # those whose `start` succeeded, and which must be stopped
 
     def apply(self, parent: Any, **options: object) -> None:
         """Create the steps. Those that can be started add themselves to `parent.steps`. Raises Unsupported."""
@@ -66,6 +66,7 @@ class Bootsteps:
                 step.include(parent)
 
     def start(self, parent: Any, only: Callable[[Step], bool] = lambda step: True) -> None:
+        """Start the steps that `only` selects. A later call starts the others, as after the template is forked."""
         pending = [step for step in parent.steps if step not in self._visited and only(step)]
         for step in pending:
             self._visited.append(step)
@@ -74,7 +75,7 @@ class Bootsteps:
                 self._started.append(step)
 
     def stop(self, parent: Any, *methods: str) -> None:
-        """As in Celery, all methods but `close` are called in reverse order."""
+        """Call these methods of each started step. As in Celery, all but `close` are called in reverse order."""
         for method in methods:
             steps = self._started if method == "close" else reversed(self._started)
             for step in steps:
@@ -90,6 +91,7 @@ class Bootsteps:
 
 
 def in_order(steps: Iterable[type[Step] | str]) -> list[type[Step]]:
+    """Return the project's steps and those that they require, each after its requirements."""
     required: dict[type[Step], list[type[Step]]] = {}
     pending = sorted(map(symbol_by_name, steps), key=str)
     for kind in pending:  # The list grows during the loop, so that indirect requirements are found too.
@@ -107,6 +109,7 @@ def unmet_need(kind: type[Step]) -> str | None:
 
 @contextmanager
 def _refusing_on_error(kind: type[Step]) -> Iterator[None]:
+    """Turn a step's error into Unsupported, or into a warning if the project has silenced the system check."""
     try:
         yield
     except Exception as error:

@@ -130,10 +130,12 @@ def loss_report(
         ctx.log.warning("cannot read how far the task had come: %s", error)
         return report_of_loss(ctx, loss, message)
     options = submission_options(app.tasks[ctx.task.handler])
+    # An atomic task is safe to repeat, unless its own `retry` policy says otherwise.
     may_repeat = has_safe_policy(options) or (options.atomic and options.retry is None)
     repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
-    # The task can run again, but the killed child's last statement may still be running, so it waits for one
-    # lease period. An `exclusive` task cannot wait, because that would free its key.
+    # The worker killed the child at the end of a drain, and the task can run again. The child's last statement may
+    # still be running, so the task first waits for one lease period. An `exclusive` task cannot wait, because that
+    # would free its key.
     if was_running and repeats_after_shutdown and not ctx.task.exclusive:
         _requeue(ctx)
         ctx.log.warning("%s; trying again in %d s", message, attempt.lease_seconds)

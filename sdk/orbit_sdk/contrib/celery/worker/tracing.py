@@ -43,7 +43,7 @@ class PolicyRetry(Retry):
 
 
 class _NotCommitted(BaseException):
-    """Leaves the tracer without calling the hooks, which belong to whoever commits the outcome."""
+    """Leaves the tracer after a commit that took no effect. The hooks then belong to whoever commits the outcome."""
 
 
 class _Phase(enum.Enum):
@@ -68,10 +68,13 @@ class Trace(abc.ABC):
         # For each chord among the successors, the call that makes the result backend begin to count its members.
         self._chords: list[Callable[[], object]] = []
         self._started_at = time.time()
-        self._hook_watch = ExitStack()
+        self._hook_watch = ExitStack()  # has the context that `_watch_hooks` enters, until `run` returns
 
     def run(self, *, is_start: bool = True) -> Conclusion:
-        """Return the conclusion. `is_committed` then says whether it was stored. `run_tracer` explains `is_start`."""
+        """Run the tracer, and return the conclusion. `is_committed` then says whether it was stored.
+
+        Without `is_start`, the hook `before_start` is skipped, as for a task whose result is already known.
+        """
         methods = {name: partial(self._intercept_conclusion, state) for name, state in _BACKEND_METHODS.items()}
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
@@ -150,7 +153,10 @@ class Trace(abc.ABC):
         return True
 
     def _defer_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-        """Defer a chord's counter until the commit, because django-celery-results cannot create it twice."""
+        """Intercept `apply_chord`, which creates the backend's counter of a chord's members.
+
+        For a successor, it is deferred until the commit, because django-celery-results cannot create a counter twice.
+        """
         if self._phase is _Phase.RETURNED and uses_orbit(self._request.app):
             self._chords.append(partial(apply_chord, *args, **kwargs))
         else:
@@ -237,6 +243,7 @@ class Trace(abc.ABC):
         requests.log_failure_outside_tracer(self._request, error)
 
     def _end(self, conclusion: Conclusion, store: Callable[[], object]) -> None:
+        """Commit the conclusion with the deferred messages. `store` writes Celery's result. Raises `_NotCommitted`."""
         successors, chords = (self._successors, self._chords) if conclusion.state is DeliveryState.SUCCESS else ([], [])
         # A retry in the same queue is stored in the delivery, and is not sent as a new task.
         messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not conclusion.retry]

@@ -66,6 +66,7 @@ def find_results(
 def _read(
     backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: OutboxEntry | None
 ) -> list[Listed]:
+    """Return up to `search.limit` results after `last_id`, in read order. `last_entry` is that result's entry."""
     unsent_entry = None
     if last_entry is not None and not last_entry.task_id:
         unsent_entry = last_entry
@@ -144,6 +145,8 @@ def _one_or_several(given: object, name: str) -> list[Any]:
 
 
 class CallKey(NamedTuple):
+    """Sorts results in the order of their `enqueue()` calls."""
+
     created_at: datetime
     # The entries of one `enqueue_many()` have the same `created_at`, so these two break the tie.
     due_at: datetime
@@ -190,8 +193,10 @@ def call_key(entry: OutboxEntry | None) -> CallKey | None:
 def _read_next_page(
     read_after: ReadAfter, last_shown_id: str, last_shown_key: CallKey | None, limit: int
 ) -> list[Listed]:
+    """Read the page that follows the one whose last shown result is `last_shown_id`."""
     page = read_after(last_shown_id, limit)
-    # The previous page can have shown only later calls than its last one, and at most `limit - 1` of them.
+    # `page` can begin with up to `limit - 1` results that the previous page has shown. They were shown above its last
+    # result, so their calls are later.
     may_repeat_results = _has_later_call(page[: limit - 1], last_shown_key)
     if not may_repeat_results:
         return page
@@ -341,6 +346,7 @@ class TaggedEntries:
     def _newest_first(
         self, ranges: tuple[Q, ...], condition: Q, last_entry: OutboxEntry | None
     ) -> Iterator[OutboxEntry]:
+        """Yield the matching entries before `last_entry`. `ranges` are the parts of the outbox's index to read."""
         handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.

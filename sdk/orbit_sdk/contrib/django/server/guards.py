@@ -1,9 +1,9 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
 If a developer connects to the database of a real deployment, the development server must not run its tasks. Every other
-server leaves a *mark* there, a `NodeDatabase` row or a fingerprint (`copies.py`), which makes the outbox *shared*. The
-development server then takes only entries whose destination has the suffix DEVELOPMENT. The *marker file* in `.orbit`
-tells the developer's web processes to add it.
+server leaves a *mark* there, a `NodeDatabase` row or the *fingerprint* by which `copies.py` recognizes the database. A
+mark makes the outbox *shared*. The development server then takes only entries whose destination has the suffix
+DEVELOPMENT. The *marker file* in `.orbit` tells the developer's web processes to add that suffix.
 """
 
 import logging
@@ -83,13 +83,17 @@ class DevelopmentGuard(ProjectGuard):
         self._destination = destination_of(alias)
 
     def choose_entries(self) -> None:
-        """Switch to the development destination if the outbox is shared."""
+        """If the outbox is shared, create the marker file, so that only the suffixed entries are taken.
+
+        A copy is left as it is, because `objection` refuses it anyway.
+        """
         if _is_migrated(self._using) and self._is_shared() and not self.is_copy():
             shared_outbox_marker().parent.mkdir(exist_ok=True)
             shared_outbox_marker().touch()
             self._destination = destination_of(self._alias)  # With the marker file, this now has the suffix.
 
     def notice(self) -> str:
+        """Return what to tell the developer if the outbox is shared, or an empty string."""
         if not self._destination.endswith(DEVELOPMENT):
             return ""
         try:
@@ -143,15 +147,16 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        """Check for `require_original` without storing a fingerprint, which would count as a mark."""
+        """Raise the objection, if any. Unlike the base class, store no fingerprint, which would count as a mark."""
         objection = self.objection()
         if objection:
             raise ConfigError(objection)
 
     def _marks(self) -> list[QuerySet[Model]]:
-        """Return the marks, except those of backends that name their own servers, which have other destinations.
+        """Return the queries for the marks that make the outbox shared.
 
-        The fingerprint does not say who stored it, so it counts only if there is no such backend.
+        A backend whose OPTIONS name its own server has another destination, so its marks do not count. The fingerprint
+        does not say who stored it, so it counts only if there is no such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]

@@ -43,7 +43,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 
 
 class FollowUps:
-    """Watches for tasks that have failed or were settled.
+    """Watches for tasks that have failed or were settled, and passes them to `FollowUpEnqueuer`.
 
     `names_with(option)` names the tasks that have the option. It is called repeatedly, as the worker may import more.
     """
@@ -69,9 +69,9 @@ class FollowUps:
         while not self._abilities():
             if stopping.wait(IDLE_SECONDS):
                 return
-        # A process's *abilities* are the tasks that it can follow up. Only processes with the same abilities share a
-        # lease, or during a deploy old code could keep the job from new code.
-        kind = f"on_settled:{destination_of(self._alias)}"  # covers `on_failure` too
+        # The lease lets one process at a time run this job, for `on_failure` too. Only processes with the same
+        # abilities share a lease. Otherwise, during a deploy, old code could keep the job from new code.
+        kind = f"on_settled:{destination_of(self._alias)}"
         with closing(SharedJobLease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
             poll(
                 stopping,
@@ -82,15 +82,20 @@ class FollowUps:
             )
 
     def _abilities(self) -> list[str]:
+        """List the tasks that this process can follow up, or nothing if no task has a follow-up task."""
         names = [f"{option}:{name}" for option in OPTIONS for name in self._names_with(option)]
         with_versions = [key for app in self._apps for key in app.tasks]  # "name@version"
         return names + with_versions if names else []
 
     def _check(self) -> float:
+        """Handle one page of endings, and return the seconds until the next check."""
         return 0.0 if self.run_once(is_routine=True) >= ENDINGS_MAX else CHECK_SECONDS
 
     def run_once(self, *, is_routine: bool = False) -> int:
-        """Handle one page of each kind, and count the endings. A routine check may skip a slow search of the outbox."""
+        """Handle one page each of settled and failed tasks, and return their number.
+
+        Failures are also searched for in the outbox. With `is_routine`, that is put off if the last search was slow.
+        """
         return self._settlements.run_once() + self.failures.run_once(is_routine=is_routine)
 
     def catch_up(self) -> None:
@@ -99,9 +104,10 @@ class FollowUps:
 
 
 class FollowUpEnqueuer:
-    """Enqueues follow-up tasks. The exceptions in `may_pass` are temporary, so they are raised for a retry.
+    """Enqueues follow-up tasks. A temporary error, including those in `may_pass`, is raised for a retry.
 
-    Without `has_relay`, an entry might never be sent, so an App uses the outbox only if it has `outbox=True`.
+    `has_relay` says whether a relay runs. Without one, an entry might never be sent, so an App then uses the outbox
+    only if it has `outbox=True`.
     """
 
     def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:
@@ -114,6 +120,7 @@ class FollowUpEnqueuer:
         """Enqueue the follow-up task once. Return False if this process does not know the task that has ended."""
         if entries.find(entries.reference_of(cause.key)) is not None:
             return True
+        # This marks the call as a follow-up task, which gets the tenant of its cause.
         with following(cause.key, cause.tags):
             return any(self._follow_app_task(app, cause) for app in self._apps) or self._follow_django_task(cause)
 
@@ -122,7 +129,7 @@ class FollowUpEnqueuer:
         return of_apps.follow(app, submit, cause, may_pass=(DatabaseError,))
 
     def _submit_or_store(self, key: str, request: SubmitTask) -> None:
-        """If Orbit has no room, store the follow-up task in the outbox, so that it delays no later one."""
+        """Submit the follow-up task. If Orbit has no room, store it in the outbox, so that it delays no later one."""
         # A direct submission could overtake an earlier debounced call in the outbox, which would then replace it.
         if request.debounce is not None:
             self._store(key, request)

@@ -37,7 +37,7 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.system.forks import detach_on_fork, detach_private_descriptors, stop_signals_blocked
 
 FORK_SECONDS_MAX = 60.0
-EXIT_SECONDS = 5.0
+EXIT_SECONDS = 5.0  # how long `close` waits for the template before killing it
 Target = Callable[[Connection], bool]  # What a child runs. It must be picklable, and returns whether its worker stops.
 
 
@@ -127,6 +127,8 @@ class ForkedProcess:
 
 
 class Forker:
+    """Forks a child for each request, and reports its exit. `signals_to` is the process ID that gets its SIGTERM."""
+
     def __init__(self, requests: socket.socket, keeps_exit_handlers: bool, *, signals_to: int | None = None) -> None:
         detach_private_descriptors()
         requests.setblocking(True)
@@ -282,6 +284,7 @@ def unshareable_resource(*, apart_from: int) -> str | None:
 
 
 def _is_shareable(descriptor: int) -> bool:
+    """Return False for a connection, and for a regular file unless it is open for appending."""
     import fcntl  # Windows lacks it.
 
     mode = os.fstat(descriptor).st_mode
@@ -370,6 +373,8 @@ def follow_rotations() -> None:
 
 
 class _Reopener:
+    """A log filter that passes every record. It first reopens the handler's file if another process has rotated it."""
+
     def __init__(self, handler: logging.FileHandler) -> None:
         self._handler = handler
         self._first_deadline: int = getattr(handler, "rolloverAt", 0)  # A handler that rotates by size has none.
@@ -398,6 +403,7 @@ class _Reopener:
             handler.rolloverAt = self._deadline_after(handler, int(current.st_mtime))
 
     def _deadline_after(self, handler: TimedRotatingFileHandler, written_at: int) -> int:
+        """Return the time of the first rotation after the file's last write."""
         if handler.when.startswith(("MIDNIGHT", "W")):
             deadline = handler.computeRollover(written_at)
             # The result must be later than the write, even if the write fell on the very second of a rotation.

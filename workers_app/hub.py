@@ -102,7 +102,7 @@ class WorkersHub:
         self._background = Background()
         self._stop_granting_claims: Callable[[], None] = lambda: None
         self._watch_count = 0
-        self._just_closed_inquiries = False
+        self._just_closed_inquiries = False  # After closing inquiries, the next check looks for more.
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
             telemetry.register_pool(pool)
 
@@ -186,6 +186,7 @@ class WorkersHub:
         return connection
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
+        """Makes `connection` the session's connection, and closes the previous one."""
         previous = self._by_session.get(session_id)
         if previous is not None:
             previous.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
@@ -267,6 +268,7 @@ class WorkersHub:
             await logging_errors(self._tick(), "tick")
 
     def _may_pause(self) -> bool:
+        """Whether the server may tick rarely. It must not while a worker owns a task, whose lease has to be watched."""
         return self.pace.is_quiet and not any(len(session.owned) for session in self._sessions())
 
     async def _tick(self) -> None:
@@ -357,7 +359,8 @@ class WorkersHub:
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
-        # `mark_seen` writes the sessions' heartbeats. A check runs once a second.
+        # Every few checks also write the sessions' heartbeats. A check runs once a second, so the count measures
+        # seconds.
         mark_seen = self._watch_count % SEEN_EVERY_SECONDS == 0
         # Due inquiries are read on every check if a worker can answer them. Otherwise they can only be closed, which is
         # not urgent.
@@ -369,8 +372,9 @@ class WorkersHub:
         )
 
     def _catch_up_on_events(self, newest_event_id: str) -> None:
+        """Ends a quiet tick's long wait if notifications are unreliable, or if there is an unread event."""
         if self.pace.must_poll:
-            # The listener for notifications may have frozen, and then cannot itself end the tick's long wait.
+            # The listener for notifications may have frozen, in which case it would never wake the tick.
             self._tick_timer.resume()
         elif not self._tail.has_read(newest_event_id):
             self.pace.request_read()

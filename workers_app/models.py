@@ -1,4 +1,4 @@
-"""A worker's attempts are not recorded in its session, but in the task rows."""
+"""Stores the workers' sessions. A worker's attempts are not recorded in its session, but in the task rows."""
 
 from typing import Final, NamedTuple
 

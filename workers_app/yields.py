@@ -31,7 +31,10 @@ class Yields:
         self._check_again: set[Session] = set()
 
     def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
-        """A `handler_ref` of 0 means any handler."""
+        """Checks the sessions that could run the hint's new task, and have a less urgent reservation.
+
+        If the hint's `handler_ref` is 0, the handler is unknown, so any session may have it.
+        """
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:
@@ -71,9 +74,11 @@ class Yields:
         if not unstarted:
             return
         refs = [attempt.as_ref(claimant.namespace_id) for attempt in reversed(unstarted)]  # oldest first
-        free_urgent_slots = session.offers.free_urgent_slots  # None without `normal_reserved_slots`
+        # How many more urgent tasks the worker may take. It is None without `normal_reserved_slots`.
+        free_urgent_slots = session.offers.free_urgent_slots
         limit = min(len(refs), settings.ORBIT.claim_batch)
         urgent_tasks_max = urgent_limit(free_urgent_slots, [attempt.priority for attempt in unstarted])
+        # This selects the waiting tasks to compare with the reservations. The check does not claim them.
         request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent_tasks_max)
         yielded = await self._pool.run(
             lambda: yields.yield_reservations(request, refs, free_urgent_slots=free_urgent_slots),
@@ -92,13 +97,16 @@ class Yields:
 
 
 def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
+    """Whether a new task is urgent enough to replace a reservation. An unknown priority counts as enough."""
     return new_priority is None or new_priority - reserved_priority >= settings.ORBIT.yield_min_delta
 
 
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:
     """Returns how many urgent tasks a check must read, given the priorities of the reservations.
 
-    Each needs a free slot or that of an urgent reservation. Reading more could hide the normal tasks behind them.
+    An urgent task needs a free urgent slot, or the place of an urgent reservation. A check reads only a few tasks, the
+    most urgent first. If it read urgent ones that cannot be placed, it might never reach the normal tasks for which the
+    worker keeps slots. None means no limit.
     """
     if free_urgent_slots is None:
         return None

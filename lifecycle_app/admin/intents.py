@@ -48,11 +48,14 @@ def state_badge(intent: OperationIntent) -> str:
 
 
 def _lists_all(request: HttpRequest) -> bool:
+    """Whether to turn off the default filter, which would hide the matches of a search or of a chosen state."""
     is_search = bool(request.GET.get("q", "").strip())
     return is_search or request.GET.get(WaitingFilter.parameter_name) == "all" or "state__exact" in request.GET
 
 
 class WaitingFilter(admin.SimpleListFilter):
+    """By default, lists only the intents that may need an operator."""
+
     title = _("attention")
     parameter_name = "waiting"
 
@@ -97,7 +100,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
     object_actions = (RETRY_DELETION, *DECISION_ACTIONS)
     panel_template = "admin/lifecycle_app/operationintent/panel.html"
     list_before_template = "admin/lifecycle_app/operationintent/tabs.html"
-    # This column follows creation time, so an update does not move an intent in the list.
+    # The list is paged by this column. It follows creation time, so an update does not move an intent in the list.
     keyset = "operation_id"
     is_oldest_first = True
 

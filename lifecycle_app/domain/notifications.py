@@ -59,6 +59,7 @@ def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]], *, unchanged_gid
 
 
 def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
+    """Returns the (operation id, status) pairs that were announced for these gids, and each gid's newest id."""
     announced: set[tuple[str, str]] = set()
     newest_ids: dict[int, str] = {}
     # The intents are locked, so no other transaction adds notifications for them.
@@ -115,6 +116,7 @@ def take_due() -> list[Notification]:
 
 
 def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
+    """Postpones the notifications that have an undelivered predecessor, and returns the others."""
     first_ids: dict[tuple[str, int], str] = {}
     undelivered = _in_any_namespace({row.gid for row in due}).filter(next_attempt_at__isnull=False)
     for notification_id, namespace_id, gid in sorted(undelivered.values_list("pk", "namespace_id", "gid")):
@@ -161,6 +163,7 @@ def _record_delivery(tx: Tx, sent: Notification) -> None:
     )
     undelivered = of_gids(sent.namespace_id, [sent.gid]).filter(next_attempt_at__isnull=False)
     if successor_id := min(undelivered.values_list("pk", flat=True), default=None):
+        # A successor that has been tried keeps its time, because it is being sent or is waiting for a retry.
         Notification.objects.filter(pk=successor_id, attempts=0).update(next_attempt_at=tx.now_us)
 
 

@@ -53,6 +53,7 @@ def lock_intent(namespace_id: str, gid: int) -> OperationIntent | None:
 def lock_generation(
     namespace_id: str, gid: int, operation_id: str, states: Collection[IntentState]
 ) -> OperationIntent | None:
+    """Locks the intent. Returns None unless it still has this operation id and one of these states."""
     intent = lock_intent(namespace_id, gid)
     return intent if intent and intent.operation_id == operation_id and intent.state in states else None
 
@@ -92,7 +93,7 @@ def reserve(
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
-    """The caller has locked the imported row. Its intent counts as submitted, and adds no usage."""
+    """Creates the intent of an imported row that the caller has locked. It counts as submitted, and adds no usage."""
     return _insert(
         tx,
         task,
@@ -168,7 +169,9 @@ def update(tx: Tx, intent: OperationIntent, **columns: Any) -> None:
 
 
 def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, **columns: Any) -> None:
+    """Updates the intent's row, and announces the status if it has changed."""
     is_new = task.status != status
+    # WAITING means that a command has yet to be delivered to a storage node.
     if columns.get("delivery") is Delivery.WAITING:
         columns |= {"sent_connection_id": None, "sent_at": None}
         tx.after_commit(wakeups.DELIVER.set)
@@ -204,7 +207,7 @@ class ReportedRows:
     def move(
         self, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, progress: int, last_revision: int
     ) -> None:
-        """The objects change at once, so that later entries of the report see the new values."""
+        """Notes one entry of the report. The objects change at once, so that later entries see the new values."""
         self._rows.setdefault(task.gid, _ReportedRow(intent, task, intent.last_revision, task.status))
         if task.status != status:
             self._notifications.append((intent, status))
@@ -215,6 +218,7 @@ class ReportedRows:
     def write(self, tx: Tx, storage_node_id: str) -> None:
         self._write_intents(tx)
         self._write_tasks(tx, storage_node_id)
+        # The changes of these gids cancel out, so the report may be a repeat that needs no notification.
         unchanged = {gid for gid, row in self._rows.items() if row.task.status == row.status_before}
         notifications.add(tx, self._notifications, unchanged_gids=unchanged)
 

@@ -42,7 +42,10 @@ class RequestContextMiddleware:
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
-        """Checks the host. A proxy may replace `Host` with an internal name, so the SDK repeats it in `Orbit-Host`."""
+        """Checks an API request's host, and then calls the view.
+
+        A proxy may replace `Host` with an internal name, so the SDK repeats it in `Orbit-Host`.
+        """
         if is_api(request):
             try:
                 request.get_host()

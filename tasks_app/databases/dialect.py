@@ -190,6 +190,7 @@ class Dialect(ABC):
     def update_by_id(
         self, table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
     ) -> tuple[str, list[Any]]:
+        """Builds one UPDATE that gives each row its own values. All `rows` must have the same columns."""
         changes: list[str] = []
         params: list[Any] = []
         for name in rows[0]:
@@ -209,11 +210,15 @@ def insert_statement(
 
 
 def placeholders(values: Sized) -> str:
-    """No values give NULL, because `IN ()` is a syntax error. With `NOT IN`, the caller must handle that case."""
+    """Returns a `%s` for each value.
+
+    No values give NULL, because `IN ()` is a syntax error. With `NOT IN`, the caller must handle that case.
+    """
     return ", ".join(["%s"] * len(values)) or "NULL"
 
 
 def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
+    """Builds the SET list for `on_conflict`. `old` and `new` format a column's name as its stored and new value."""
     return ", ".join(
         f"{name} = {value.format(old=old.format(name), new=new.format(name))}" for name, value in changes.items()
     )
@@ -233,6 +238,7 @@ def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]], *, otherwise: str 
 
 
 def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tuple[str, list[Any]]:
+    """Like `case_by_id`, but returns a plain parameter if all rows get the same value."""
     if values.count(values[0]) == len(values):
         return "%s", [values[0]]
     return case_by_id(key, list(zip(row_ids, values, strict=True)))

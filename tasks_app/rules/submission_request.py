@@ -57,7 +57,7 @@ class SubmitRequest(TaskRequest, kw_only=True):
     payload: Annotated[str, PAYLOAD_SIZE]  # type: ignore[assignment]  # the JSON text exactly as sent
     available_at: int | None = None  # type: ignore[assignment]  # microseconds
     retry: RetryPolicy = NEVER  # type: ignore[assignment]
-    path: str = ""
+    path: str = ""  # where the task is in the request's JSON, for error messages
     payload_digest: bytes = b""  # of the payload's canonical form; computed from `payload` if it is empty
 
 
@@ -117,6 +117,7 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     faults = value_faults(request, request.path, priority=_PRIORITY_RULES[policy])
     if request.retry is not NEVER:
+        # `sent` is the policy as the client gave it, without defaults.
         faults += value_faults(request.retry.sent or request.retry.as_member(), child_path(request.path, "retry"))
     return error_of(faults)
 

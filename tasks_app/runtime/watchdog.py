@@ -53,6 +53,7 @@ def watched() -> Iterator[None]:
 
 
 def exit_if_failed(task: asyncio.Task[None]) -> None:
+    """A done callback that ends the process if an asyncio task has died of an exception."""
     if not task.cancelled() and (error := task.exception()) is not None:
         _exit(f"the task {task.get_name()} died", error)
 

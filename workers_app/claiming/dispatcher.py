@@ -63,7 +63,8 @@ class Dispatcher:
         self._peers = Peers()
         self.races = Races()
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
-        self._credits: Credits = {}  # the queues' positions in their weighted round robin
+        # Under STRICT, queues take turns by weight. These are their positions in that round robin.
+        self._credits: Credits = {}
         self._running_claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_dispatch_scheduled = False
@@ -87,7 +88,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
-        """Requests up to `capacity` tasks for a connection."""
+        """Requests up to `capacity` tasks for a connection, of which at most `urgent_capacity` may be urgent."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return
@@ -156,6 +157,7 @@ class Dispatcher:
         return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
+        """Returns the events that could let a worker claim, apart from those of the `skipped_queues`."""
         claimants = [registration.claimant for registration in self._registrations.values()]
         waiting = [claimant for claimant in claimants if not skipped_queues.issuperset(claimant.queue_ids)]
         queue_ids = {queue_id for claimant in waiting for queue_id in claimant.queue_ids} - skipped_queues
@@ -195,10 +197,11 @@ class Dispatcher:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
-        """Lends the next claim, if it is for a connection whose attempts are about to end.
+        """Lends the next claim to a transaction that finishes attempts, if the claim is for one of their connections.
 
-        `ended` counts those by connection. The caller runs the request in its transaction, answers the workers, and
-        then sets the future. That transaction may make a sequence's next task ready in one of `successor_queues`.
+        `ended` counts those attempts by connection. The caller runs the returned request in its transaction, answers
+        the workers, and then passes the outcome to the returned future. That transaction may make a sequence's next
+        task ready in one of `successor_queues`.
         """
         for queue_id in successor_queues:
             self._scheduler.announce_work(queue_id=queue_id)
@@ -213,6 +216,7 @@ class Dispatcher:
         return None
 
     def _take_turn_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
+        """Returns the connection's turn for the capacity that `ended` attempts will free, if it may claim now."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return None
@@ -234,6 +238,7 @@ class Dispatcher:
         return queue_id in self._last_claims.exhausted_queues
 
     def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
+        """Lends a claim to the transaction that accepts a task, if a worker is waiting for such a task."""
         turn = self._scheduler.take_turn_for_new_task(queue_id, handler_ref, time.monotonic())
         return None if turn is None else self._lend(turn)
 
@@ -261,9 +266,10 @@ class Dispatcher:
         return in_order
 
     def _throttle(self, application_id: str) -> None:
-        """Gives the application no further turn until the throttle admits it, which is usually at once.
+        """Makes the application's next claim wait until the throttle admits it, which is usually at once.
 
-        The claim that has just begun is not delayed, because it counts towards the server's limit of running claims.
+        The wait comes between claims, because a claim that waited after its turn began would use up one of the server's
+        running claims.
         """
         self._scheduler.set_throttled(application_id, is_throttled=True)
         self._admit(application_id, partial(self._end_throttling, application_id))
@@ -275,7 +281,7 @@ class Dispatcher:
     async def _await_claim(
         self, turn: ClaimTurn, allocate: Allocate, connection: WorkerConnection, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
-        """Reports a claim's end even if it raises, or it would count as running forever."""
+        """Awaits a claim, and reports its end even if it raises. Otherwise it would count as running forever."""
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
         try:

@@ -36,13 +36,16 @@ from workers_app.claiming.dispatcher import LentClaim
 from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
 BATCH_ITEMS_MAX = 128
-REQUESTS_MAX = 8192  # waiting in one commit queue
-WAITING_MAX = 1024  # jobs waiting for one pool
+REQUESTS_MAX = 8192  # workers' messages that may wait in one commit queue
+WAITING_MAX = 1024  # jobs that may wait for a thread of one pool
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue[T: Item]:
-    """`transaction` answers LOCKED instead of waiting for a locked task, and `run` then retries that item."""
+    """Batches items by application, and runs `transaction` for each batch in one of the `pools`.
+
+    `transaction` answers LOCKED instead of waiting for a locked task, and `run` then retries that item.
+    """
 
     def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
         self._batcher: Batcher[T, Result] = Batcher(
@@ -70,7 +73,8 @@ class CommitQueue[T: Item]:
         return results
 
 
-# Lends a claim, given the finishes by connection and the queues in which they may make a sequence's next task ready.
+# `Dispatcher.combined_claim`. It takes the number of finishes by connection, and the queues in which they may make a
+# sequence's next task ready. It returns a claim for the cycle to run, or None.
 CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 
@@ -83,6 +87,7 @@ class CommitQueues:
         self.renewal_pool = BoundedPool(
             "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS, load=load
         )
+        # finishes, releases and starts
         self.dispatch: CommitQueue[Item] = CommitQueue(self._cycle, self.pool, load=load)
         self.renew: CommitQueue[RenewItem] = CommitQueue(in_thread(_renew), self.renewal_pool, self.pool, load=load)
         self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)

@@ -1,4 +1,4 @@
-"""`manage.py orbit_login_link --url URL`: prints a one-time login link for the admin site, in debug mode."""
+"""`manage.py orbit_login_link --url URL`: prints a one-time link that logs a superuser in, in debug mode."""
 
 from typing import Any
 

@@ -33,7 +33,10 @@ def storing(load: Load = UNLOADED) -> Loop:
 
 
 def _shared(family: Metric) -> Counter | Gauge:
-    """The metric is not registered, because the library's collector has its name. It still writes its file."""
+    """Creates a metric that writes to the shared files.
+
+    It is not registered, because the library's own collector already uses its name.
+    """
     if family.type == "counter":
         return Counter(family.name, family.documentation, registry=None)
     mode: Final = "livemin" if family.name == "process_start_time_seconds" else "livesum"

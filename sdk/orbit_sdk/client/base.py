@@ -82,6 +82,7 @@ class BaseClient[TransportT]:
         return self._http_transport(self.credentials)
 
     def _transport_to(self, nodes: Nodes) -> TransportT:
+        """Return a transport that chooses among a Django project's running servers."""
         raise NotImplementedError
 
     def _socket_credentials(self) -> Credentials:
@@ -94,10 +95,12 @@ class BaseClient[TransportT]:
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"
 
     def _close_detector(self) -> Callable[[], bool]:
+        """Return a function that says whether the client has been closed since this call."""
         before = self._times_closed
         return lambda: self._times_closed > before
 
     def _with_new_token(self, refused: OutgoingRequest) -> Request | None:
+        """Read the credentials file again. Return the request to retry, or None if the token is unchanged."""
         fresh = self.credentials.read_again()
         request = self._rotation.retry(refused, fresh)
         if request is not None:
@@ -155,7 +158,10 @@ class TokenRotation:
         self._first = self._current = token
 
     def begin(self, request: Request) -> OutgoingRequest:
-        """Until a rotation the request carries no token, so that a custom transport can choose its own."""
+        """Give the request the current token, if that has been rotated.
+
+        Until then, the request carries no token, so that a custom transport can choose its own.
+        """
         token = self._current
         if token != self._first:
             request = replace(request, token=token)
@@ -163,7 +169,7 @@ class TokenRotation:
 
     def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
         """Return the request with the token of `fresh`, or None if that is not new."""
-        if fresh.path is None:  # They do not come from a file, so they cannot have a new token.
+        if fresh.path is None:  # Only credentials from a file can have a new token.
             return None
         # This compares with the refused token and not the current one: another thread may have switched already.
         if fresh.token == refused.token:

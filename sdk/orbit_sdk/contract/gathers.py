@@ -17,7 +17,10 @@ from typing import Any, Self
 def unrecorded_parts(
     parent_id: str, children: Mapping[str, str], steps: Collection[str], result_of: Callable[[str], Any]
 ) -> dict[str, dict[str, Any]]:
-    """Return new parts, by step name, for the `children` (task IDs by key) that none of the parent's `steps` lists."""
+    """Return new parts, by step name, for the `children` (task IDs by key) that none of the parent's `steps` lists.
+
+    `steps` are the names of the parent's step records, and `result_of` returns the value of one.
+    """
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
     recorded_gathers = {_digest(name) for name in steps}
     task_ids_by_gather: dict[str, dict[int, str]] = defaultdict(dict)
@@ -39,7 +42,8 @@ def unrecorded_parts(
 
 
 def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
-    # A worker may have stored any value under a part's name.
+    """Return the positions of those `task_ids` that a stored part lists."""
+    # A task can give an ordinary step the name of a part, so the value may have any form.
     ids = part.get("ids") if isinstance(part, dict) else None
     is_packed = isinstance(ids, str) and len(ids) % 4 == 0 and re.fullmatch(r"[A-Za-z0-9+/]+={0,2}", ids)
     listed_ids = set(unpacked(str(ids))) if is_packed else set()
@@ -84,7 +88,8 @@ class GatherPart:
     """The children that a gather submitted before it waited for queue capacity, or was interrupted."""
 
     parent_id: str
-    # A hash of all the children, which shows whether a later attempt gathers the same list. Empty in a rebuilt part.
+    # A hash of all the children, which shows whether a later attempt gathers the same list. It is empty in the parts
+    # that this module builds for a replay.
     order: str
     task_ids: Mapping[int, str]  # by position, in ascending order
 

@@ -14,8 +14,9 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any, Final, Protocol
 
-POLL_SECONDS = 1.0  # shorter than a migration's lock timeout, so that a blocker is seen before the wait ends
-REPEAT_SECONDS = 30.0
+# How often the watcher looks for blockers. It must see one before the migration stops waiting for its lock.
+POLL_SECONDS = 1.0
+REPEAT_SECONDS = 30.0  # between two reports of the same line
 RETRY_PAUSE_SECONDS = 3  # lets the queries run that waited behind a schema change
 _SCHEMA_CHANGE = re.compile(r"(ALTER|COMMENT|CREATE|DROP)\s")
 
@@ -76,7 +77,7 @@ class WaitReporter:
     def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
         self._quiet_until: dict[str, float] = {}
-        self._unchanged_table: str | None = None  # stays set if its change fails
+        self._unchanged_table: str | None = None  # the table whose change is running, or has just failed
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
         connection = context["connection"]
@@ -98,6 +99,7 @@ class WaitReporter:
         return run()
 
     def pause(self, connection: Any) -> None:
+        """Wait before the retry of a change that did not get its lock, and report what blocked it."""
         time.sleep(RETRY_PAUSE_SECONDS)
         if self._unchanged_table is not None:
             # A transaction that began during the pause cannot have blocked the change.
@@ -204,11 +206,13 @@ class Connection(Protocol):
 
 
 class OnlineIndexes:
+    """Creates, replaces and drops the indexes of a PostgreSQL table, without blocking its queries for long."""
+
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
         self._table = table
-        # Later statements need the schema, because the server's backend sets no search path for a CONCURRENTLY
-        # statement, which cannot run in a transaction.
+        # The search path applies to this query. But the server's backend sets none for a CONCURRENTLY statement, which
+        # cannot run in a transaction, so later statements must name the schema.
         ((self._schema, size),) = self._rows(
             "SELECT relnamespace::regnamespace::text, pg_relation_size(oid) FROM pg_class WHERE oid = %s::regclass",
             table,

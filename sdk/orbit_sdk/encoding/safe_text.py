@@ -23,6 +23,7 @@ def printable(text: str) -> str:
 
 
 def text_of(value: object) -> str:
+    """Return `str(value)`, or a placeholder if that raises."""
     try:
         return str(value)
     except BaseException as error:

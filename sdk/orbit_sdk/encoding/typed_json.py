@@ -30,6 +30,7 @@ class TypeMismatch(ValueError):
         super().__init__(f"{place} {reason}".lstrip())
 
     def within(self, place: str) -> TypeMismatch:
+        """Return this error with the path of the containing value put before its own."""
         return TypeMismatch(self.reason, place + self.place)
 
 
@@ -46,6 +47,8 @@ class Model:
 
 @dataclasses.dataclass(frozen=True)
 class RawModel(Model):
+    """A `Model` that keeps the whole decoded object in `raw`, including its unknown members."""
+
     raw: Mapping[str, Any] = dataclasses.field(default_factory=dict, repr=False, compare=False, kw_only=True)
 
 
@@ -253,6 +256,7 @@ def _build_object_reader(annotation: Any) -> Reader:
 
 
 def _field_types(annotation: Any) -> tuple[dict[str, Any], set[str]]:
+    """Return the annotations of a class's fields by name, and the names of the required fields."""
     try:
         hints = typing.get_type_hints(annotation, include_extras=True)
     except NameError as error:

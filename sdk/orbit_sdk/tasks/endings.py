@@ -41,7 +41,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 # The pause between polls. The lease by which one instance does the polling must last longer.
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
-# These errors are temporary or affect every ending, so `Postponed` raises them.
+# These errors are temporary or affect every ending, so `Postponed` raises them instead of postponing one task.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
 _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
@@ -77,7 +77,8 @@ def _read_endings(answer: Answer) -> list[Ending]:
 class Watcher:
     """Enqueues the follow-up tasks that `option` names, by calling `follow` for each ending of the `handlers`.
 
-    `follow` returns False to leave an ending to a worker with other code. It raises only errors that a retry may fix.
+    `follow` returns False to leave an ending unconfirmed, for a worker that runs another version of the code. It raises
+    only errors that a retry may fix.
     """
 
     def __init__(
@@ -93,13 +94,15 @@ class Watcher:
         self._handlers = handlers
         self._follow = follow
         self._postponed = Postponed(check_health)
-        self._left: set[Ending] = set()  # endings that stay unconfirmed, for a worker with other code
+        self._left: set[Ending] = set()  # the endings for which `follow` returned False
 
     def run_once(self) -> int:
         """Follow up and confirm one page of endings. Return its length, or 0 if none was new."""
-        self._postponed.retry_due()  # After a successful retry, the ending is new again, and is confirmed below.
+        # A retry does not confirm its ending. Once it succeeds, the ending counts as new again, so the code below
+        # repeats the follow-up, which has no further effect, and confirms it.
+        self._postponed.retry_due()
         page = self._unconfirmed()
-        # A full page of skipped endings would hide newer ones.
+        # A full page of postponed or left endings would hide the newer ones behind it.
         while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):
             page = self._unconfirmed(after=page[-1].ending_id)
         new = [ending for ending in page if self._is_new(ending)]
@@ -128,9 +131,11 @@ class Watcher:
         return ending not in self._left and self._name(ending) not in self._postponed
 
     def _name(self, ending: Ending) -> str:
+        """Describe the ending's follow-up task, for the log and as its key in `Postponed`."""
         return f"{self._option} task of task {ending.task_id}"
 
     def _try(self, ending: Ending) -> None:
+        """Read the ending's task and follow it up, unless the task was deleted or its arguments were erased."""
         try:
             task = task_with_payload(self._client, ending.task_id)
         except NotFound:
@@ -172,7 +177,11 @@ def _cause_of(option: str, ending: Ending, task: Task) -> Cause:
 def enqueueing(
     cause: Cause, name: str, *, is_sensitive: bool, may_pass: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
-    """Wrap a follow-up task's enqueueing. Log permanent errors, and raise temporary ones, including `may_pass`."""
+    """Wrap the enqueueing of a follow-up task: mask sensitive values, and pass on the cause's restore token.
+
+    A permanent error is logged, and the task is skipped. A temporary one is raised, so that the caller tries again.
+    `may_pass` lists further exceptions that are temporary.
+    """
     with masking([cause.payload, cause.result], when=cause.sensitive or is_sensitive), inheriting(cause.restore_token):
         try:
             yield
@@ -210,7 +219,10 @@ class Postponed:
         return name in self._items
 
     def attempt(self, name: str, enqueue: Callable[[], None]) -> bool:
-        """Call `enqueue`, which must be safe to repeat, and return whether it succeeded."""
+        """Call `enqueue`, which must be safe to repeat, and return whether it succeeded.
+
+        If it fails, it is kept under `name` for `retry_due`.
+        """
         earlier = self._items.get(name)
         try:
             enqueue()
@@ -239,6 +251,7 @@ def restore_token_of(task: Task) -> str | None:
 
 
 def inheriting(restore_token: str | None) -> AbstractContextManager[None]:
+    """Give the restore token to the tasks that the block enqueues."""
     if restore_token is None:
         return nullcontext()
     return attempt_scope.entered(attempt_scope.current()._replace(restore_token=restore_token))

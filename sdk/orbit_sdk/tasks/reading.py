@@ -32,7 +32,7 @@ class TaskReader:
         return self.client.get_task(task_id)
 
     def task_with_wait_reason(self, task_id: str) -> Task:
-        """Like `task`, but always with `waiting`."""
+        """Like `task`, but with `waiting` even in a subclass."""
         return self.client.get_task(task_id)
 
     def attempts(self, task_id: str) -> list[Attempt]:
@@ -52,8 +52,9 @@ class TaskReader:
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None]:
         """Map the ID of each cancelable task with the tag to its parent's ID.
 
-        This includes a debounced or unique task that lacks the tag, but does the work of a call that has it. The
-        children of such a task map to None, because a cancel of the tag may spare it and must still reach them.
+        This includes a *shared* task: a debounced or unique one that lacks the tag, but does the work of a call that
+        has it. A cancel of the tag may spare such a task. Its tagged children map to None, so that they are canceled
+        directly, and not through their parent.
         """
         tasks = self.client.list_tasks(tag=tag, states=CANCELABLE, page_size=PAGE_LIMIT_MAX)
         parent_ids = {task.task_id: task.parent_task_id for task in tasks}
@@ -82,6 +83,7 @@ class TaskReader:
 
 
 def with_shared_tasks(parent_ids: dict[str, str | None], shared_ids: Iterable[str]) -> dict[str, str | None]:
+    """Add the shared tasks to the tagged ones, as `TaskReader.cancelable_with_tag` describes."""
     untagged = dict.fromkeys(task_id for task_id in shared_ids if task_id not in parent_ids)
     their_children = dict.fromkeys(task_id for task_id, parent_id in parent_ids.items() if parent_id in untagged)
     return parent_ids | untagged | their_children
@@ -98,5 +100,5 @@ class TagSearch(NamedTuple):
 class FoundTask(NamedTuple):
     task: Task
     attempts: list[Attempt]
-    # The HTTP API does not show references.
+    # None if the task was read through the HTTP API, which does not show references.
     reference: str | None = None

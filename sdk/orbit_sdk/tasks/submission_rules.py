@@ -1,4 +1,4 @@
-"""Applies Orbit's rules for a submission at the call, for callers who would not receive Orbit's refusal."""
+"""Checks a submission when the call is made, for callers who would not see Orbit refuse it later, as with an outbox."""
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -43,6 +43,7 @@ def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] 
 
 
 def check_request(task: SubmitTask, find_policy: Callable[[], Policy | None]) -> None:
+    """Like `check_submission`, but raise InvalidRequest, as Orbit would."""
     try:
         check_submission(task, find_policy)
     except ConfigError as error:

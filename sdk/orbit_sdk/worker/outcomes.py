@@ -20,7 +20,8 @@ lazy from orbit_sdk.contract import worker_frames as frames
 lazy from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
 
 _RETRY_REQUESTED = "the handler requested a retry"
-# How deep a result and the details of an error are nested in a `finish` message.
+# How deeply a result and the details of an error are nested in a `finish` message. These levels count toward the limit
+# on the depth of JSON.
 _RESULT_LEVEL = 4
 _DETAILS_LEVEL = 5
 _TRACEBACK_BYTES_MAX = 16 * 1024
@@ -180,6 +181,7 @@ class Report:
     hold: str | None = None
 
     def item(self, attempt_id: str, fencing_token: str) -> frames.FinishItem:
+        """Return the report as an item of a `finish` message."""
         ids = attempt_id, fencing_token
         if self.outcome == "SUCCEEDED":
             return frames.Succeeded(*ids, frames.raw(self.result))
@@ -225,7 +227,7 @@ def report_of_result(result: Any) -> Report:
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """This never raises, however broken the exception is."""
+    """Return the report for an exception that ended a handler. This never raises, however broken the exception is."""
     try:
         return _report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=with_traceback)
     except BaseException as fault:  # such as a subclass of Fail that did not call `super().__init__`
@@ -284,6 +286,7 @@ def _report_of_wait(suspended: Suspended) -> Report:
 
 
 def _retry_message(retry: Retry) -> str:
+    """Return the message of a `Retry`. The default one also names the exception that caused it."""
     cause = retry.__cause__ if retry.__suppress_context__ else retry.__context__
     if cause is None or retry.message != _RETRY_REQUESTED:
         return retry.message
@@ -311,6 +314,7 @@ def _clean_code(code: object) -> str:
 
 
 def _details(details: Any) -> str | None:
+    """Encode an error's details as JSON. If they cannot be sent, return a note that says why."""
     if details is None:
         return None
     try:

@@ -94,7 +94,7 @@ class ActionForm(forms.Form):
         return list(rows.values())
 
     def add_domain_error(self, error: OrbitError) -> None:
-        # A part's first detail names its field.
+        # A combined error has its single errors in `parts`. The first detail of each names its field.
         for part in error.parts or [error]:
             named = str(part.details[0].get("field", "")) if part.details else ""
             name = self.domain_fields.get(named, named)
@@ -108,12 +108,14 @@ class ReasonForm(ActionForm):
 
 @dataclass(frozen=True)
 class Outcome:
+    """What the operator is shown after an action."""
+
     message: StrOrPromise
-    secret: str | None = None
+    secret: str | None = None  # a new secret, such as a token
     document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
     is_warning: bool = False
-    is_deleted: bool = False
-    address: str | None = None
+    is_deleted: bool = False  # The target is gone, so the list is shown next.
+    address: str | None = None  # the page to show next, instead of the usual one
 
 
 Run = Callable[[Operator, Any, FormData], Outcome]

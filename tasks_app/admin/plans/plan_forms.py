@@ -145,7 +145,7 @@ class PlanForm(ScheduleForm, ActionForm):
             check_priority(data.get("priority"), queue.namespace)
 
     def _check_celery_message(self) -> None:
-        """An existing plan may keep its call unchanged."""
+        """Refuse a Celery task whose payload is not a Celery message, unless an existing plan already has that call."""
         data = self.cleaned_data
         if "payload" not in data or not lacks_celery_message(data.get("handler_version"), data["payload"]):
             return
@@ -233,6 +233,7 @@ def values_of(definition: PlanDefinition) -> FormData:
 
 
 def definition_of(data: FormData, current: PlanDefinition | None = None) -> PlanDefinition:
+    """Builds a definition from a form's values. Whatever `data` lacks is taken from `current`."""
     if current is not None:
         before = values_of(current)
         data = {name: data.get(name, value) for name, value in before.items()}
@@ -266,6 +267,7 @@ def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
 
 
 def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
+    """Returns the backoff options that the definition states explicitly, so that an edit keeps them."""
     sent = msgspec.to_builtins(definition.task.retry.sent) or {}
     return {name: sent[name] for name in sorted(sent.keys() - {"mode", "max_attempts"})}
 

@@ -1,5 +1,7 @@
 """Serves the task list, with its columns, tabs, filters and search.
 
+The parameter `attention` selects the tasks that need a person: the dead letters (DEAD) or the UNKNOWN tasks.
+
 The columns read attributes that `Task` does not have. `page_rows`, `complete` and the change list add them. Empty
 columns are removed to make room, and a bulk action is offered only if it may apply to some match.
 """
@@ -95,6 +97,7 @@ class TaskList(OrbitModelAdmin):
         return task_search.search_modes(request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
+        """Chooses the index for the list's scan. It orders each namespace separately, so each is one of `parts`."""
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
             return Scanned(rows, PRIMARY)
@@ -153,6 +156,7 @@ class TaskList(OrbitModelAdmin):
         return task_summary.with_run_time(calls.with_payload_start(rows, may_read=may_read))
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds what the columns need to the tasks of one page."""
         keys = idempotency_keys([task.task_id for task in rows])
         waits = reasons.phrases(rows)
         suspended = reasons.suspended_ids(rows)
@@ -161,6 +165,7 @@ class TaskList(OrbitModelAdmin):
         canceled_replays = [task.pk for task in rows if task.replayed_from and task.state == TaskState.CANCELED]
         undone = set(with_ids(Task, canceled_replays).filter(WAS_UNDONE).values_list("pk", flat=True))
         for task in rows:
+            # This replay was taken back, so only its original can be replayed.
             task.is_undone = task.pk in undone
             task.has_waited = task.pk in have_waited
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
@@ -256,6 +261,7 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
 
 
 def _possible_states(request: HttpRequest) -> set[str]:
+    """Returns the states that the tasks which match the list's filters can have."""
     # A repeated parameter matches any of its values, so it is not used to rule out states.
     params = {name: values[0] for name, values in request.GET.lists() if len(values) == 1}
     if params.get("attention"):
@@ -274,6 +280,10 @@ def _possible_states(request: HttpRequest) -> set[str]:
 
 
 def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:
+    """Returns the bulk actions that may apply to some match.
+
+    If all matches are on this page, they are checked one by one. Otherwise only the filters can rule an action out.
+    """
     if not change_list.result_list:
         return set()
     has_other_pages = change_list.first_address or change_list.previous_address or change_list.next_address
@@ -290,6 +300,7 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 
 
 def _is_exempt(task: Any, action: str) -> bool:
+    """Whether the bulk action would skip this task, although it applies to the task's state."""
     if action == "run-now":
         return bool(task.is_suspended) or is_behind(task)
     if action == "replay" and task.is_undone:
@@ -299,6 +310,7 @@ def _is_exempt(task: Any, action: str) -> bool:
 
 
 def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
+    """Keeps only the usable actions in the menu for ticked tasks. If none is left, removes the checkboxes too."""
     if context["action_form"] is None:
         return
     menu = context["action_form"].fields["action"]
@@ -383,6 +395,7 @@ def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
 
 
 def _listed_queues(request: HttpRequest) -> dict[str, str]:
+    """Returns the namespace's ID by queue ID, for the queues that the list covers."""
     lookups = {lookup: request.GET.getlist(name) for name, lookup in _OWNER_FILTERS.items() if name in request.GET}
     queues = filter_by_tenant(request, Queue.objects.filter(**lookups), "application_id")
     return dict(queues.values_list("queue_id", "namespace_id"))

@@ -74,7 +74,9 @@ class PostgreSQLDialect(Dialect):
         return sql, [*row_ids, count]
 
     def null_order(self, column: str) -> str:
-        return f"{column}, "  # The planner treats only a column that is compared with `=` as constant.
+        # The planner treats a column as constant only if it is compared with `=`. After IS NULL, the ORDER BY must
+        # therefore name the column too, to match the index.
+        return f"{column}, "
 
     def oldest_first(self, key: str) -> str:
         # New rows fill the space of deleted ones, so equal index entries are not in order of age by themselves. To
@@ -85,8 +87,8 @@ class PostgreSQLDialect(Dialect):
         return f"{column} IS NULL ORDER BY {key} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
-        # Sorted, so that overlapping batches cannot deadlock. A lock on two numbers never collides with one on a single
-        # number.
+        # The locks are sorted, so that overlapping batches cannot deadlock. Each is named by two numbers, because
+        # PostgreSQL keeps such advisory locks apart from those that are named by one.
         pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
         rows = ", ".join(f"({high}, {low})" for high, low in pairs)
         return [(f"SELECT pg_advisory_xact_lock(high, low) FROM (VALUES {rows}) AS pairs (high, low)", ())]

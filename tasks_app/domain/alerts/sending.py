@@ -1,7 +1,7 @@
 """The periodic job that logs incidents, and sends alerts to the server's mail addresses and chat webhook.
 
-Every server runs it, but skips it while the query `next_alert_sql` gives NULL. The *backlog* searches, for stalled
-queues and dead letters, run less often than those for incidents.
+Every server runs it, one *step* at a time, but skips it while the query `next_alert_sql` gives NULL. The *backlog*
+searches, for stalled queues and dead letters, run less often than those for incidents.
 """
 
 import html
@@ -76,7 +76,8 @@ def next_alert_sql(tx: Tx) -> str:
 
 
 def _log_incidents(namespace_id: str) -> None:
-    """The log is a channel too, so that only one server reports each incident."""
+    """Logs new and growing incidents. The log is a channel too, so that only one server reports each."""
+    # The log needs little protection from bursts, so its allowance of alerts is refilled every second.
     channel = Channel(namespace_id, Kind.INCIDENTS, "log", repeat_seconds=LOG_REPEAT_SECONDS, refill_seconds=1)
     while claim := channels.claim(channel, partial(problems.all_incidents, namespace_id)):
         tenant = problems.tenant_name(namespace_id)
@@ -113,14 +114,17 @@ def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None
 
 
 def _namespaces_with(attention: str) -> list[str]:
-    """Takes one index seek for each namespace, because the planner could turn EXISTS into a scan of all tasks."""
+    """Returns the namespaces that have dead letters ("DEAD") or UNKNOWN tasks ("UNKNOWN").
+
+    It takes one index seek for each namespace, because the planner could turn EXISTS into a scan of all tasks.
+    """
     tasks = using_index(Task.objects.filter(namespace_id=OuterRef("pk"), attention=attention), "task_needing_attention")
     firsts = Namespace.objects.values_list("pk", Subquery(tasks.order_by("task_id").values("task_id")[:1]))
     return [namespace_id for namespace_id, task_id in firsts if task_id]
 
 
 class NotSent(Exception):
-    """The message contains no secret."""
+    """An alert was not delivered. The message is logged, so it must contain no secret."""
 
 
 def configured_destinations() -> dict[str, Send]:

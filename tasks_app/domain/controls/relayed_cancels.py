@@ -38,6 +38,7 @@ class RelayedCancel(Reasoned):
     scope: Annotated[Omittable[str], choice(SCOPES)] = None
     defer: bool = False
     require_unfinished: bool = False
+    # These select the calls to cancel, if several share the task. `calls` are references.
     calls: _Names = ()
     tags: _Names = ()
 
@@ -54,13 +55,14 @@ class RelayedCancel(Reasoned):
 def cancel_for_relay(
     principal: Principal, requests: Mapping[str, CancelRequest], actor: Actor
 ) -> dict[str, CancelAnswer]:
-    """Tasks that are missing or outside the principal's scope have no answer."""
+    """Applies the cancels, and answers by task ID. A task that is missing or out of scope has no answer."""
     cancels = {task_id: cancel_of(request, actor) for task_id, request in requests.items()}
     ends_at = time.monotonic() + WORK_SECONDS
     done = cancel_tasks(principal, cancels, is_over=lambda: time.monotonic() >= ends_at)
     answers = {}
     for task_id, outcome in done.outcomes.items():
         error = done.errors.get(task_id)
+        # `done.refused` has the descendants that are outside the principal's scope.
         if error is None and outcome not in _PENDING and task_id in done.refused:
             message = out_of_scope_message(len(done.refused[task_id]))
             answers[task_id] = CancelAnswer(refusal=message, refusal_code="PERMISSION_DENIED")

@@ -114,6 +114,7 @@ class KeyGate(NamedTuple):
         return 0 if self.max_running is None else max(0, self.running - self.max_running)
 
     def after(self, *, running: int, reserved: int) -> KeyGate:
+        """Returns the gate with these numbers added to its counts."""
         counts = self.running + running, self.reserved + reserved
         return KeyGate(self.weight, self.paused, self.max_running, self.budget, *counts, self.held_until)
 
@@ -124,6 +125,7 @@ def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
     budget = None
     if starts is not None and per_ms is not None:
         per_us = per_ms * US_PER_MS
+        # Convert `tokens` to the unit of `StartBudget`, in which one start counts as `per_us`.
         level = starts * per_us if row.tokens is None else row.tokens * per_us // TOKENS_PER_START
         budget = StartBudget(starts, per_us, level, row.tokens_at or 0)
     return KeyGate(

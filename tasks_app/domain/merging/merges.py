@@ -43,7 +43,7 @@ class Merges:
                 self.unique_keys.note_unknown(task.task_id)
 
     def record_calls(self, tx: Tx, namespace_id: str) -> None:
-        """Call it after the new tasks have been inserted."""
+        """Records which calls share a task. Call it after the new tasks have been inserted."""
         joining = [
             MergingCall(receipt.task_id, receipt.task_id, reference_of(key), submission.request.tags)
             for key, (submission, receipt) in self.unique_keys.joined.items()

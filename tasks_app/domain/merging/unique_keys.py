@@ -32,6 +32,7 @@ from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED, Policy, TaskState
 
 SUFFIX_DIGITS: Final = 8
+# The task is being canceled, or has passed its deadline without starting.
 _IS_ENDING: Final = (
     "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
 )
@@ -50,7 +51,11 @@ class _Task(NamedTuple):
 
 
 class UniqueKeys:
-    """The keys that a transaction has locked. `store` writes `joined`, and the changes of `add`."""
+    """The unique keys that a transaction has locked.
+
+    For each submission, the caller first asks for `receipt_to_join` and `refusal`. It puts a call that joins into
+    `joined`, and passes a new task to `add`. At the end, `store` writes both.
+    """
 
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
         """`newest` maps the ID of each key or loan to the task that its row names."""
@@ -76,6 +81,7 @@ class UniqueKeys:
         return self._holder(submission.request)
 
     def refusal(self, tx: Tx, submission: Submission) -> UniqueKeyHeld | None:
+        """Returns the error for a submission that may not join the holder of its key, if the key has one."""
         if submission.if_held is not IfHeld.REFUSE:
             return None
         for holder in self._holders(submission.request):
@@ -85,6 +91,7 @@ class UniqueKeys:
         return None
 
     def delayed_for_stopping_task(self, request: SubmitRequest, task: TaskView, now_us: int) -> TaskView:
+        """Returns the new task, made SCHEDULED if it must wait for a task with its key that is still stopping."""
         if not any(earlier.delays_next for earlier in self._tasks_with_key(request)):
             return task
         available_at = max(task.available_at, overlaps.next_check_at(now_us, task.deadline_at))
@@ -103,7 +110,8 @@ class UniqueKeys:
             return
         previous = self._tasks.get(self._newest[key_id] or "")
         borrower = self._tasks.get(self._newest.get(loan_id(key_id)) or "")
-        # A key has one loan and one running task. If that may be the borrower, `previous` does not need the loan.
+        # An interrupted task may still be running, so it becomes the borrower. But a key has only one loan. If the
+        # present borrower may still be running, `previous` has not run beside it, and does not need the loan.
         if previous is not None and previous.is_interrupted and not (borrower and borrower.may_still_act):
             self._lend(key_id, previous.receipt.task_id)
         self._newest[key_id] = receipt.task_id
@@ -128,6 +136,7 @@ class UniqueKeys:
             tx.script(statements)
 
     def _inserts_for_joined(self, tx: Tx, namespace_id: str, policy: Policy) -> list[Query]:
+        """Returns the inserts that let the idempotency key and the reference of each joined call lead to its task."""
         statements: list[Query] = []
         records, calls = [], []
         for key, (submission, receipt) in sorted(self.joined.items()):

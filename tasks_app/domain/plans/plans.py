@@ -29,7 +29,7 @@ from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
 
 _ROWS_PER_QUERY: Final = 20  # of a page; few, because each definition can be large
-_OVERLAP_FIRINGS: Final = 1000  # recent firings searched for an unfinished task
+_OVERLAP_FIRINGS: Final = 1000  # The `overlap` rule looks for an unfinished task among this many recent firings.
 
 
 class BlockReason(Enum):
@@ -39,6 +39,8 @@ class BlockReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Block:
+    """Why a plan does not fire, and the task that is in its way, if any."""
+
     reason: BlockReason
     task_id: str | None = None
     task_state: str | None = None
@@ -83,7 +85,7 @@ def insert(
     note: str | None = None,
     own_options: str | None = None,
 ) -> Plan:
-    """The definition must be valid, the name free and the namespace locked."""
+    """Creates a plan with its first version. The definition must be valid, the name free and the namespace locked."""
     if not paused:
         require_below_plan_limit(caller.namespace_id, max_plans)
     _require_below_paused_limit(caller.namespace_id, max_plans)
@@ -127,7 +129,7 @@ def next_version(plan: Plan) -> int:
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
-    """Activates a version, unless it is active already. Its intervals count from now."""
+    """Activates a version, unless it is active already. An interval schedule then counts from now."""
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -146,7 +148,7 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
             changes = {
                 "active_version": version,
                 "own_options": None,
-                "refreshed_by": None,
+                "refreshed_by": None,  # No worker has compared this version with its code yet.
                 "activated_at": to_datetime(tx.now_us),
                 "next_fire_at": None if is_stopped else next_fire_at(definition, tx.now_us, tx.now_us),
             }
@@ -234,7 +236,10 @@ def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> Non
 
 
 def require_queue(principal: Principal, definition: PlanDefinition) -> None:
-    """If the definition becomes active, the caller must lock the namespace first, so that nobody deletes the queue."""
+    """Checks that the definition's queue exists, and is in the principal's scope.
+
+    If the definition becomes active, the caller must lock the namespace first, so that nobody deletes the queue.
+    """
     queue_id, field = definition.task.queue_id, f"{definition.task.path}.queue_id"
     own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(own, "no such queue", field=field)
@@ -244,7 +249,10 @@ def require_queue(principal: Principal, definition: PlanDefinition) -> None:
 
 
 def lock_namespace(namespace_id: str) -> Namespace:
-    """This lock is outside the usual order, so no transaction that accepts or runs tasks may take it."""
+    """Locks the namespace's row.
+
+    This lock is outside the usual order, so no transaction that accepts or runs tasks may take it.
+    """
     return Namespace.objects.select_for_update().get(namespace_id=namespace_id)
 
 
@@ -289,6 +297,7 @@ def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> dateti
 
 
 def write(tx: Tx, actor: Actor, action: str, plan: Plan, changes: dict[str, Any], **entry: Any) -> None:
+    """Saves changes to a locked plan, raises its revision, and audits them. `entry` is for the audit entry."""
     changes |= {"revision": plan.revision + 1, "updated_at": to_datetime(tx.now_us)}
     for name, value in changes.items():
         setattr(plan, name, value)
@@ -303,7 +312,7 @@ def _audit(tx: Tx, actor: Actor, action: str, plan: Plan, **entry: Any) -> None:
 
 
 def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
-    """The active definition is None if it cannot be parsed.
+    """Returns a plan and its active definition, which is None if it cannot be parsed.
 
     A deleted plan can be read, but locking it for a change raises NotFound.
     """
@@ -393,7 +402,10 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
 def _page[View, Position: (str, int)](
     queryset: QuerySet[Any], column: str, read: Callable[[Any], View | None], *, limit: int, after: Position
 ) -> tuple[list[View], Position | None]:
-    """Definitions can be large, so a page also ends at a limit of bytes or rows read, even if it is still empty."""
+    """Returns a page of what `read` makes of the rows, and the position to continue after. None skips a row.
+
+    Definitions can be large, so a page also ends at a limit of bytes or rows read, even if it is still empty.
+    """
     items: list[View] = []
     bytes_read = rows_read = 0
     last = after

@@ -29,12 +29,12 @@ from tasks_app.states import Lane, TaskState
 
 LONG_QUEUE: Final = 10_000
 CACHE_FACTOR: Final = 20  # a count is cached for this multiple of the time it took
-FRONT_ROWS: Final = 500
+FRONT_ROWS: Final = 500  # the tasks that `longest_waits` reads of each group
 
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
-STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
-SEEK_ROWS: Final = 500  # tasks read at a time
+STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND  # the head start for each priority level under AGED
+SEEK_ROWS: Final = 500  # the tasks that `_has_unblocked_task` reads at a time
 
 COUNTED_MAX: Final = LONG_QUEUE
 # The ORDER BY only makes PostgreSQL use the claim index. In `task_in_state`, it would read every delayed task too.
@@ -56,7 +56,7 @@ class QueueStatistics:
 
 
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
-    """A queue can have millions of ended tasks, so name only the `states` that you need counted."""
+    """Returns a queue's statistics. It can have millions of ended tasks, so name only the `states` that you need."""
     budget = budget_of(queues.get(principal, queue_id))
     with reading() as tx:
         now_us = tx.now_us
@@ -100,6 +100,7 @@ _long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
 
 
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
+    """Counts a queue's tasks, or returns the cached count of a long queue."""
     cached, began_at = _long_queues.get((queue_id, states)), time.monotonic()
     if cached is not None:
         if began_at < cached.valid_until:
@@ -134,7 +135,7 @@ def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> 
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
-    """Returns the numbers of delayed tasks and of those that await a retry."""
+    """Returns the numbers of delayed tasks and of those that await a retry, among at most `rows_max` SCHEDULED ones."""
     index = tx.dialect.force_index("task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
@@ -152,6 +153,7 @@ def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) 
 
 
 def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None) -> tuple[Backlog, int]:
+    """Returns the backlog, and how many of its tasks are READY."""
     ready_tasks, wake_index = ready_tasks_sql(tx), tx.dialect.force_index("task_to_wake")
     if rows_max is not None:
         ready_tasks = f"(SELECT tier, available_at, dispatch_at FROM {ready_tasks} LIMIT {rows_max}) line"
@@ -184,7 +186,8 @@ def oldest_of(found: Backlog) -> dict[int, int]:
 def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
     """Returns the oldest `available_at` by priority, reading only the first tasks of each group.
 
-    Under AGED, priorities share a group, so one whose tasks are all behind the first `FRONT_ROWS` is missing.
+    Under AGED, several priorities share a group. A priority is missing from the result if none of its tasks is among
+    the first `FRONT_ROWS` of a group.
     """
     oldest = oldest_of(backlog(tx, queue_id, now_us, rows_max=0))  # only the waking tasks
     ready = ready_tasks_sql(tx)
@@ -271,7 +274,7 @@ def _starves_among(
 def _is_oldest_unblocked(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, available_at: int
 ) -> bool:
-    """Looks the priority's oldest task up in each of the `groups`, because its own is not known."""
+    """Whether the priority's oldest task is not blocked. Its group is unknown, so each of the `groups` is tried."""
     if not groups:
         return False
     sql = (
@@ -287,6 +290,7 @@ def _is_oldest_unblocked(
 
 
 def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
+    """Whether one of these fairness keys may run another task. None stands for the tasks without a key."""
     if None in keys:
         return True
     named = {key for key in keys if key is not None}
@@ -354,6 +358,7 @@ class _WaitCounts(NamedTuple):
 
 
 def waits_of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
+    """Returns the due and retrying tasks of several queues, by queue ID, with counts that stop at `COUNTED_MAX`."""
     if not queues:
         return {}
     waits_by_queue, queue_ids = {}, [queue.pk for queue in queues]
@@ -391,6 +396,7 @@ def count_text(count: int) -> str:
 
 
 def _count_waits(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _WaitCounts]:
+    """Counts the matching tasks of each queue, up to one more than `COUNTED_MAX`."""
     select = (
         "SELECT queue_id, COUNT(*), MIN(available_at) FROM"
         f" (SELECT queue_id, available_at FROM orbit_task{tx.dialect.force_index('task_to_claim')}"

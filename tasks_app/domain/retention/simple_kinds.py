@@ -56,6 +56,8 @@ def expiring_by_age(
 
 
 def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Callable[[], int]) -> Kind:
+    """Defines a kind of row that is deleted once it is old enough and its task has ended."""
+
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         rows, continue_after = kind.oldest_rows(tx, table, id_column, "task_id", after, cutoff, size)
         return Found(kind.of_ended_tasks(rows, as_of=assumed_now(cutoff, days())), continue_after)
@@ -64,7 +66,10 @@ def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Call
 
 
 def find_schedule_positions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """The IDs are hashes, so all rows are read."""
+    """Finds the old rows that keep the order of an outbox's changes to a schedule.
+
+    The IDs are hashes, so all rows are read.
+    """
     select = "SELECT schedule_id, updated_at FROM orbit_schedule_position WHERE schedule_id > %s ORDER BY schedule_id"
     rows = tx.rows(f"{select} LIMIT {size}", [after])
     return Found([row_id for row_id, updated_at in rows if updated_at < cutoff], kind.last_id_if_full(rows, size))
@@ -79,6 +84,7 @@ def deleting_from(table: str, id_column: str, where: str = kind.ANY_ROW) -> Call
 
 
 def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: str, id_column: str) -> Kind:
+    """Defines a kind of row that names the newest task of a debounce key or unique key, until that task has ended."""
     # A debounce group stays while its task can be replayed, because a bulk replay takes only a group's newest task.
     kept_states = sorted(REPLAYABLE) if model is Burst else []
 
@@ -102,6 +108,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
 
 
 def _following_unfinished_task(task_ids: Sequence[str]) -> set[str]:
+    """Returns the debounced tasks that never started, and whose predecessor (`follows_id`) has not ended."""
     followers = with_ids(Task, task_ids).filter(attempts=0, follows_id__isnull=False)
     earlier_ids = dict(followers.values_list("pk", "follows_id"))
     unfinished = set(with_ids(Task, earlier_ids.values()).filter(finished_at=None).values_list("pk", flat=True))
@@ -123,12 +130,15 @@ def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:
 
 
 def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Finds the old records of calls that joined a task by its unique key, if that task has been deleted."""
     rows, continue_after = kind.oldest_rows(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
     existing = set(with_ids(Task, {task_id for _, task_id in rows}).values_list("pk", flat=True))
     return Found([call_id for call_id, task_id in rows if task_id not in existing], continue_after)
 
 
 def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
+    """Defines a kind of row that belongs to a merge. It is deleted a day after the merge's task has ended."""
+
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         # A debounced call cancels the merge's task and puts another in its place, so one statement must read both rows.
         is_needed = (
@@ -142,7 +152,7 @@ def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
 
 
 def find_deleted_plans(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """A plan stays while it has firings, and a firing while its task is unfinished."""
+    """Finds the deleted plans that have no firings left. A firing stays while its task is unfinished."""
     has_firings = Exists(PlanFiring.objects.filter(plan_id=OuterRef("pk")))
     expired = Plan.objects.filter(~has_firings, pk__gt=after, deleted_at__lt=cutoff).order_by("pk")
     plan_ids = list(expired.values_list("pk", flat=True)[:size])

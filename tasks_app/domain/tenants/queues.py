@@ -63,11 +63,13 @@ class Settings(Message):
 
     @classmethod
     def of(cls, changes: Mapping[str, Any]) -> Self:
+        """Builds the message, for validation, from the domain's values, in which a start rate is a tuple."""
         return cls(
             **{name: StartRate(*value) if isinstance(value, tuple) else value for name, value in changes.items()}
         )
 
     def changes(self, *, without: str) -> dict[str, Any]:
+        """Returns the settings that were given, as the domain's values, except the member `without`."""
         given = {name: value for name, value in asdict(self).items() if value is not UNSET and name != without}
         return {name: astuple(value) if isinstance(value, StartRate) else value for name, value in given.items()}
 
@@ -94,6 +96,8 @@ QUEUE_SETTINGS: Final = QueueOptions.__struct_fields__
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
+    """All settings of a new queue, with their defaults. `QueueOptions` declares them for requests."""
+
     name: str
     max_unfinished: int | None = None
     max_running: int | None = None
@@ -106,7 +110,7 @@ class QueueSettings:
 
 
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """AlreadyExists has the `queue_id` that has the name.
+    """Creates a queue. If the name is taken, AlreadyExists has the ID of the queue that has it.
 
     A credential that is confined to a list of queues gets PermissionDenied, because it could not see the new one.
     """
@@ -201,7 +205,7 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
 
 def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Queue:
-    """The queue must be locked and empty."""
+    """Deletes a locked and empty queue, with the exceptions and holds of its keys."""
     # A key's row has no expiry if it has settings. The rows that only track a key's start rate expire by themselves.
     FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__isnull=False), queue_id=queue.queue_id).delete()
     changes = {
@@ -271,7 +275,7 @@ def _check(options: QueueOptions, policy: Policy) -> None:
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
-    """A deleted queue can be read, but locking it for a change raises NotFound."""
+    """Returns a queue in the principal's scope. A deleted one can be read, but locking it raises NotFound."""
     rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
     principal.require_queue(queue_id)
@@ -385,8 +389,8 @@ def amend_key(
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.QUEUES_MANAGE)
         get(caller, queue_id)
-        # Claims wait for the queue's lock, so count before taking it. Concurrent calls may thus exceed the limit a
-        # little.
+        # Only the rows with exceptions have no expiry. Claims wait for the queue's lock, so count before taking it.
+        # Concurrent calls may thus exceed the limit a little.
         exceptions = FairnessKey.objects.filter(queue_id=queue_id, expires_at=None)
         count = exceptions.count()
         get(caller, queue_id, lock=True)

@@ -1,7 +1,7 @@
 """Rechecks the sequences that could not advance, and the resource keys whose free permit could not be passed on.
 
-A sequence cannot advance if its next task was locked when its head ended, or if the head's code was still running, so
-that it kept its place.
+Each task of a sequence has a *place*, a row that gives its order. A sequence cannot advance if its next task was locked
+when its head ended, or if the head's code was still running, so that it kept its place.
 """
 
 from functools import partial

@@ -29,7 +29,10 @@ def require_open_step(principal: Principal, task_id: str, name: str | None) -> N
 
 
 def resolve_open_step(ledger: Ledger, row: TaskRow, result: str | None, operator: str | None) -> dict[str, Any]:
-    """Returns the task's changed columns, if it has an open step. Without a `result`, the step has had no effect."""
+    """Records the decision about the task's open step, if it has one, and returns the task's changed columns.
+
+    With a `result`, the step is done. None stands for the decision that it had no effect.
+    """
     step = steps.open_step(row.task_id)
     if step is None:
         return {}
@@ -43,7 +46,7 @@ def resolve_open_step(ledger: Ledger, row: TaskRow, result: str | None, operator
 
 
 def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
-    """`operator` is None for a worker's result."""
+    """Marks the step as done. `operator` is the name of the person who entered the result, or None for a worker."""
     try:
         step = task_steps.put(name, StepState.DONE, result)
     except steps.StepRefused as refused:
@@ -52,7 +55,10 @@ def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: s
 
 
 def count_corrections(task_id: str) -> int:
-    """A correction keeps the task's revision, so forms compare this count to detect another operator's."""
+    """Counts the corrections of the task's steps.
+
+    A correction keeps the task's revision, so forms compare this count to detect another operator's.
+    """
     return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
 
 

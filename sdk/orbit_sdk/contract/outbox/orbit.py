@@ -18,7 +18,10 @@ class Orbit(ABC):
     is_unreachable = False  # A failure to reach Orbit ends the current round.
 
     def deliver(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
-        """Return an answer for each row. If one row fails the whole request, send them one by one."""
+        """Return an answer for each row. If one row fails the whole request, send them one by one.
+
+        Once a row must be tried again, the later ones are not sent, because they could overtake it.
+        """
         try:
             return self._request(outbox, rows) if rows else []
         except Unsendable as error:
@@ -39,7 +42,7 @@ class Orbit(ABC):
 
     @abstractmethod
     def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
-        """Raises Unsendable."""
+        """Send the rows in one request. Raises Unsendable if one of them may have made the whole request fail."""
 
     @abstractmethod
     def _is_outage(self, attempts: int) -> bool:

@@ -18,9 +18,9 @@ SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younge
 # Added to the period, which starts when a task ends, not when its entry is sent.
 LAG = timedelta(hours=1)
 REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
-KEYS_MAX = 200
-PRUNE_SECONDS = 600.0
-PRUNE_ENTRIES = 500
+KEYS_MAX = 200  # in one request to Orbit
+PRUNE_SECONDS = 600.0  # between two searches for expired entries
+PRUNE_ENTRIES = 500  # deleted in one batch
 
 
 class SentEntry(NamedTuple):
@@ -43,7 +43,10 @@ class Pruner:
         self._revisit_at = 0.0
 
     def step_if_due(self, kept: timedelta | None = None) -> bool:
-        """Delete one batch, and return whether there may be more. `kept` replaces the server's retention."""
+        """Delete one batch, and return whether there may be more.
+
+        With `kept`, Orbit is not asked, and all sent entries that are older than that are deleted.
+        """
         if time.monotonic() < self._due_at:
             return False
         pause = PRUNE_SECONDS if kept is None else min(PRUNE_SECONDS, kept.total_seconds())
@@ -97,9 +100,10 @@ class Pruner:
         return len(entries) == KEYS_MAX
 
     def _sent(self, before: datetime, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        """Return entries that were last due, and were sent, before a moment. The list continues after `after`."""
         table, moment = self._table, self._table.moment(before)
-        # An old entry that was only just sent may still be in another relay's request, which Orbit must recognize as a
-        # duplicate.
+        # `updated_at` is when the entry was sent. An old entry that was only just sent must stay, because it may still
+        # be in another relay's request, which Orbit must recognize as a duplicate.
         condition = "state = 'SENT' AND destination = %s AND next_attempt_at < %s AND updated_at < %s"
         values: list[object] = [table.destination, moment, moment]
         if after is not None:

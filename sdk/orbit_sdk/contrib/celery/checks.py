@@ -51,6 +51,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.internals.checking import ADVICE
 
+# Celery's settings that must keep their default, each with its check's ID and hint.
 _NEED_DEFAULT = {
     "task_protocol": ("E011", "Remove it to use protocol 2."),
     "worker_consumer": ("E013", "Move the code to a bootstep, or to a signal such as worker_ready."),
@@ -73,7 +74,7 @@ _HAS_REDIS_ORDER = "Remove it, and set priority_order to 'redis' there to keep t
 _HAS_OWN_LIMITS = "Use a task's `expires`, or `manage.py orbit_cli queue limits`."
 _HAS_NO_EVENTS = "Remove it, and monitor tasks with Orbit's admin site, /metrics or webhooks."
 
-# These work, or have their own check.
+# Patterns of settings that `_IGNORED` must not match, because they work or have their own check.
 _EXEMPT = (
     *("broker_url", "broker_read_url", "broker_write_url", "broker_transport", "broker_transport_options"),
     *("broker_pool_limit", "broker_connection_retry*", "broker_connection_max_retries"),
@@ -110,7 +111,10 @@ _LOCK_ADVICE = (
 
 
 def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """With eager tasks or another broker, errors become warnings, so that they stop no test run and no migration."""
+    """Check the app's configuration and tasks.
+
+    With eager tasks or another broker, errors become warnings, so that they stop no test run and no migration.
+    """
     try:
         app = celery_app()
     except ConfigError as error:
@@ -135,7 +139,7 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def _other_broker(app: Celery) -> CheckMessage:
-    """The warning omits the URL, which can contain a password."""
+    """Warn that the app uses another broker. The warning omits the URL, which can contain a password."""
     overrides = {
         "the setting broker_transport": app.conf.broker_transport,
         "the environment variable CELERY_BROKER_WRITE_URL": os.environ.get("CELERY_BROKER_WRITE_URL"),
@@ -248,7 +252,7 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
     if backend.partition("://")[0] == SCHEME:
         yield _unsupported("E010", f"the result_backend {SCHEME}://", f"{BACKEND_ADVICE}.")
     for name, (code, hint) in _NEED_DEFAULT.items():
-        if name not in DEFAULTS:
+        if name not in DEFAULTS:  # This version of Celery has no such setting.
             continue
         value = app.conf[name] or DEFAULTS[name]
         if value != DEFAULTS[name]:
@@ -276,6 +280,7 @@ def _error(code: str, problem: str, hint: str | None = None) -> CheckMessage:
 
 def check_database(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
     alias = entries.database()
+    # Django lets a check query only the `databases` that it passes.
     if alias not in (databases or ()):
         return
     for model in apps.get_models():
@@ -287,7 +292,7 @@ def check_database(app_configs: Any, databases: Any = None, **kwargs: Any) -> It
 
 
 def _check_ignored(app: Celery) -> Iterator[Warning]:
-    """No warning shows a value, which may be a password."""
+    """Warn about configuration that has no effect on Orbit. No warning shows a value, which may be a password."""
     yield from _check_settings(app)
     yield from _check_queue_arguments(app)
     for name, hint in _UNSENT_SIGNALS.items():
@@ -347,6 +352,7 @@ def _check_packages(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Warning]
 
 
 def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tuple[str, str]]:
+    """Yield each setting or package that would take `orbit://` for the URL of a real server, with a hint."""
     project_settings = {
         name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)
     }

@@ -3,7 +3,8 @@
 A task enters through `accept`, runs between `start` and `finish`, and changes its state with `move`. There is no
 background thread: `run_maintenance` applies the time-based changes when a request needs them.
 
-`ordering.py` explains `place`, `due_at_turn` and `may_borrow`.
+A task's `place` is its rank in its sequence, or 0 outside one. While it waits behind the head, `due_at_turn` keeps its
+original due time.
 """
 
 import secrets
@@ -85,7 +86,8 @@ class Store:
         self.positions: dict[str, Position | None] = {}
         # By the ID of a unique task: the reference and the tags of each call that has joined it.
         self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}
-        self.withdrawn_calls: set[str] = set()  # the canceled calls of shared tasks
+        # The calls of shared tasks that were canceled. Such a task is canceled only once all its calls are.
+        self.withdrawn_calls: set[str] = set()
         self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
         self.watched_handlers: set[str] = set()  # those with an `on_failure` task
         self.on_settled_handlers: set[str] = set()
@@ -158,7 +160,8 @@ class Store:
     ) -> dict[str, Any]:
         """Accept a task, once for each operation and idempotency key, and return its receipt.
 
-        A delay and a deadline count from `enqueued_at`, when the call entered an outbox, unless `from_acceptance`.
+        `enqueued_at` is when the call entered an outbox, and `position` is its order there. A delay and a deadline
+        count from `enqueued_at`, or with `from_acceptance` from now.
 
         The replay of a task that halts its sequence takes over its `place`, and neither a full queue nor a unique key
         stops it. `parent_id` is the parent of a replay's original.
@@ -253,6 +256,11 @@ class Store:
         self.events[-1]["data"] = {"superseded_by": task.task_id}
 
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
+        """Return the task that holds the document's unique key.
+
+        `may_borrow` is for a replay that resumes a halted sequence. It ignores the tasks that wait in a sequence, which
+        may be waiting for this replay.
+        """
         if "unique_key" in document:
             self.run_maintenance()
         return ordering.holder_of_key(self.tasks.values(), document, may_borrow=may_borrow)
@@ -263,7 +271,8 @@ class Store:
         return ordering.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
-        # Only the parent's running attempt or an inquiry may submit children. The fencing token is the attempt count.
+        # Only the parent's running attempt or an inquiry may submit children. In this simulation, a task's fencing
+        # token is its number of attempts.
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
@@ -285,9 +294,11 @@ class Store:
         return [task, *(self.with_replays(task.replayed_as) if task.replayed_as else ())]
 
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
+        """Set a task's state, which may be its current one, and add an event, by default one named after the state."""
         had_ended = task.state in ENDS
         if task.state is TaskState.UNKNOWN and state is not TaskState.CANCELED:
-            task.superseded_by = None  # `ordering.pass_unknown_tasks` set it only to prevent another run.
+            # A newer debounced task has started meanwhile. It was noted here only to keep this task from running again.
+            task.superseded_by = None
         task.state = state
         can_be_reconciled = task.has_reconcile if task.open_step is None else task.step_reconcile is not None
         task.is_asked_about = state is TaskState.UNKNOWN and can_be_reconciled
@@ -301,6 +312,7 @@ class Store:
             self.record_failure(task)
 
     def add_event(self, task: TaskRow, event: str) -> None:
+        """Add an event to the feed, and record the ending that it causes for a Celery task or a settled task."""
         now = format_instant(self.now())
         own = {"cursor": f"{len(self.events) + 1:08}", "type": event, "created_at": now, "data": {}}
         self.events.append({**as_json(task, Event), **own})
@@ -477,6 +489,7 @@ class Store:
             raise Refused("REVISION_CONFLICT", message, field="revision", reason=message, current=str(task.revision))
 
     def cancel(self, task_id: str, revision: str) -> TaskRow:
+        """Handle the API's request to cancel a task. If the task was replayed, its latest replay is canceled."""
         named, task = self.task(task_id), self.with_replays(task_id)[-1]
         if named is not task:
             self.check_revision(named, revision)
@@ -530,6 +543,7 @@ class Store:
             self.move(task, stopped_state, "RECONCILED")
             return
         task.available_at = now
+        # An attempt that ended in an open step is not counted. In any case, the task needs one more attempt.
         task.max_attempts = task.max_attempts + 1 if had_open_step else max(task.max_attempts, task.attempts + 1)
         if task.is_past_deadline(now):
             task.deadline_at = None

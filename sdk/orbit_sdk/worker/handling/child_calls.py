@@ -1,11 +1,13 @@
 """Submits the child tasks of a handler, for `Context`.
 
+An operation is `Work`: a generator that yields each `Call` that blocks, so that threads and coroutines can share it.
+
 Every attempt repeats its calls, so a child needs the same idempotency key each time. The handler's own calls are
 numbered, in a separate series (*scope*) for each step.
 
 A *branch* is a thread or an asyncio task that the handler starts. Its children's keys are derived from their content,
-so a changed child would look new and run twice. So these keys are recorded, and a branch submits a new child only once
-this attempt has *reached*, or repeated, all recorded ones.
+so a changed child would look new and run twice. To prevent that, these keys are recorded. A recorded child is *reached*
+once this attempt has repeated its call, and a branch submits a new child only when all are reached.
 
 After a cancel, a `CancelCheck` refuses new children, except those that *undo* earlier work.
 """
@@ -32,7 +34,8 @@ from orbit_sdk.worker.workflows.work import Call, Work
 class CancellableParent(Parent, Protocol):
     _steps: Steps | None
     _child_keys: ChildKeys
-    _conflicts: list[IdempotencyConflict]  # over derived keys; if uncaught, they fail the task with STEP_CHANGED
+    # The conflicts over keys that the SDK derived. If the handler does not catch one, the task fails with STEP_CHANGED.
+    _conflicts: list[IdempotencyConflict]
 
     def raise_if_cancelled(self) -> None: ...
 
@@ -64,6 +67,7 @@ class _Publication:
         return (yield from self._submit(key, is_derived=is_derived))
 
     def run_in_branch(self, scope: str | None, pause: Callable[[float], object]) -> Work:
+        """Submit the child under a key that is derived from its content."""
         keys, steps = self.parent._child_keys, self.parent._steps
         key = keys.next_in_branch(scope, self.child)
         yield from self._move_on()
@@ -92,12 +96,14 @@ class _Publication:
             yield from self.parent._steps.move_on()
 
     def _submit(self, key: str, *, is_derived: bool) -> Work:
+        """Send the child, or raise Cancelled if a cancel forbids it."""
         # A canceled task may repeat its earlier children, to get to the code that undoes their work.
         is_repeat = self.check.refuses and self.parent.attempt > 1 and (yield from self._exists(key))
         if not is_repeat:
             if self.parent._steps is None:
                 self.check.before_new_work()
             else:
+                # This also checks the lease, but refuses nothing inside a once step, which would become UNKNOWN.
                 self.parent._steps.admit(self.check)
         try:
             return (yield Call(self._send, (key,), blocks=True))

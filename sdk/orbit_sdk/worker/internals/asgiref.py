@@ -32,6 +32,7 @@ def is_called_from_a_loop() -> bool:
 
 @contextmanager
 def using_loop(loop: AbstractEventLoop | None) -> Iterator[None]:
+    """Make `async_to_sync` run coroutines in `loop` during the block. None keeps the current choice."""
     state = _thread_state()
     before = state.copy()
     try:

@@ -10,17 +10,17 @@ from functools import partial
 
 from orbit_sdk.errors import OrbitError
 
-# A job must return soon after the event is set, and may return earlier. Checking the event, or waiting for it, shows
-# that the job does not hang.
+# A job receives an event, and must return soon after that is set. It may also return earlier. Each time it checks the
+# event or waits for it, it shows that it does not hang.
 Job = Callable[[threading.Event], None]
 
 _log = logging.getLogger("orbit_sdk.worker")
 RESTART_SECONDS = 1.0
 CRASHES_MAX = 5
-STABLE_SECONDS = 60.0
+STABLE_SECONDS = 60.0  # A job that has run this long starts again with a count of 0 crashes.
 HANG_SECONDS = 600.0  # Far more than a request takes to time out, so that an outage is not mistaken for a hang.
 WATCH_SECONDS = 10.0
-REMIND_SECONDS = 1.0
+REMIND_SECONDS = 1.0  # between two calls of `on_failure`
 
 
 class JobFailed(Exception):
@@ -37,7 +37,7 @@ def in_background(
     OrbitError is then raised.
     """
     ended = threading.Event()
-    changed = threading.Event()  # wakes `_watch`
+    changed = threading.Event()  # wakes `_watch` when a job fails or the block ends
     runners = [_Runner(job, changed.set) for job in jobs]
     for runner in runners:
         runner.start()
@@ -70,7 +70,7 @@ class _WatchedEvent(threading.Event):
         return super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        self.unchecked_seconds = -math.inf  # Waiting is not hanging.
+        self.unchecked_seconds = -math.inf  # A waiting job does not hang, however much `_watch` adds.
         try:
             return super().wait(timeout)
         finally:

@@ -32,7 +32,10 @@ from orbit_sdk.worker.running.system.template import (
 
 
 class SpawnedTemplate:
-    """`handlers` returns those whose modules the template imports. A dead template is replaced."""
+    """Starts children by forking them from the template, which it starts again if it has died.
+
+    `handlers` returns the handlers whose modules the template imports.
+    """
 
     def __init__(self, handlers: Callable[[], list[Handler]]) -> None:
         self._handlers = handlers
@@ -75,6 +78,7 @@ class SpawnedTemplate:
             self._loading.release()
 
     def _current_link(self) -> TemplateLink | None:
+        """Return the link to the template, starting one if necessary. None means that children must be spawned."""
         with self._loading:
             is_running = self._link is not None and self._link.is_alive
             if self._can_fork and not is_running and not self._is_closed:
@@ -117,6 +121,7 @@ class SpawnedTemplate:
 
 
 def _run_template(pipe: Connection) -> bool:
+    """The template's main function. Like every `Target`, it returns whether its worker is stopping."""
     obstacle = _load_program(pipe)
     with pipe:
         pipe.send(obstacle)

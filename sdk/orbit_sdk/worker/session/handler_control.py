@@ -47,8 +47,9 @@ class HandlerControl:
     def lose_lease(self, attempt: Attempt) -> None:
         """Give up the attempt, and cancel its handler.
 
-        Renewals of `late.running` attempts continue, to show that they still run. A reconcile function could otherwise
-        find no effect just before the handler completes the work.
+        If the server must know how long the handler still runs, the attempt joins `late.running`, whose renewals
+        continue. A reconcile function could otherwise find no effect just before the handler completes the work. With
+        `reports_its_end`, the task's next run or the next task of its sequence waits for the handler.
         """
         self._slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
@@ -76,6 +77,7 @@ class HandlerControl:
 
 
 def result_event(attempt: Attempt, task_state: str, now: float) -> tuple[str, dict[str, Any]]:
+    """Return the name and the fields of the log event for an attempt that left its task in `task_state`."""
     report = attempt.report
     fields = {
         "handler": attempt.task["handler"],

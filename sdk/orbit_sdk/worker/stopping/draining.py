@@ -67,14 +67,17 @@ class Shutdown:
             self._begin_drain()
 
     def drain(self) -> None:
+        """Drain and exit. Unlike `stop`, a second call changes nothing."""
         if self._stopping.drain(elapsed()):
             self._begin_drain()
 
     def drain_within(self, seconds: float) -> None:
+        """Drain and exit, with a deadline that is at most `seconds` away."""
         self.drain()
         self._limit_drain(seconds)
 
     async def wait_for_observers(self) -> None:
+        """Wait until every lingering attempt has ended or hangs, but not beyond the deadline or after a crash."""
         lingering = self._attempts.lingering
         while len(lingering) > lingering.hanging(elapsed()):
             has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
@@ -83,6 +86,7 @@ class Shutdown:
             await asyncio.sleep(OBSERVER_POLL_SECONDS)
 
     def unfinished(self) -> set[Attempt]:
+        """Return the attempts that the end of the drain interrupted, or whose outcomes are still unreported."""
         return self._interrupted.union(self._protocol.slots.unreported)
 
     def _begin_drain(self) -> None:
@@ -132,12 +136,13 @@ class Shutdown:
         return any(now - attempt.started_at > self._drain_timeout for attempt in running)
 
     def drain_for_restart(self, reason: str) -> None:
+        """Drain until the deadline and raise WorkerStuck, even in a supervised process."""
         if self._stopping.restart(reason, elapsed()):
             self._log_event("restart_needed", reason=reason)
             self._begin_drain()
 
     def follow_supervisor(self, now: float) -> None:
-        """Apply a stop signal and the limits, and request any replacement that is due."""
+        """In a supervised process, obey a stop signal, check the limits, and request a replacement if one is due."""
         if self._recycling is None:
             return
         # The flag stays set. Without the second test, the next call would count as a second `stop`, and exit at once.
@@ -149,6 +154,7 @@ class Shutdown:
             self._recycling.request_replacement()
 
     def check_limits(self) -> None:
+        """Recycle a supervised process that has reached its limit of tasks or memory."""
         if self._recycling is not None and not self._protocol.draining:
             reason = self._recycling.reached_limit(self._protocol.slots.started, self._pools.pids)
             if reason is not None:
@@ -178,7 +184,7 @@ _WITH_DEADLINE = frozenset({StopReason.DRAIN_REQUESTED, StopReason.STOP_REQUESTE
 
 
 class Stopping:
-    """`stop`, `drain` and `restart` return whether the drain timeout begins."""
+    """Records why the worker stops. `stop`, `drain` and `restart` return whether the drain timeout begins."""
 
     def __init__(self, *, resource_key_seconds: float) -> None:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
@@ -221,6 +227,7 @@ class Stopping:
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
+        """Return whether to ask the supervisor for a replacement now. A recycling's handover is returned only once."""
         # While every slot is busy, a replacement would only exceed the concurrency.
         is_handover_due = now >= self._handover_at and has_free_slots
         is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons
@@ -238,6 +245,8 @@ class Stopping:
 
 @dataclass
 class Recycling:
+    """A supervised process's limits, and its link to the supervisor."""
+
     max_tasks: int | None
     max_memory_mib: int | None
     request_replacement: Callable[[], None]

@@ -28,7 +28,8 @@ def main() -> None:
     has_exited, _, _ = select.select([sys.stdin], [], [], instructions["lease_seconds"])
     if not has_exited:  # The worker has stopped but its process has not ended, and by now the leases have expired.
         return
-    # Another helper (`reaper.py`) also kills the tasks' subprocesses, but they must be gone before a retry begins.
+    # Kill the subprocesses that the tasks have left. `reaper.py` does so too, but the report may start a retry, and
+    # they must be gone by then.
     if instructions["orphans"] is not None:
         kill_orphans(*instructions["orphans"])
     failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))
@@ -67,6 +68,7 @@ async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
 
 
 def _is_answer(message: Mapping[str, object]) -> bool:
+    # `re` names the request that a reply answers.
     return "re" in message or message["type"] in ("welcome", "error")
 
 

@@ -22,15 +22,18 @@ LEASE_LOST: Final = "LEASE_LOST"
 # The cancellation that the current code is undoing. A flag would not do, because a thread of a pool keeps its context
 # from one attempt to the next.
 _undoing: ContextVar[Cancellation | None] = ContextVar("orbit_undoing", default=None)
+# The cancellation of the attempt whose coroutine is running, for `_TaskFactory`.
 _of_coroutine: ContextVar[Cancellation | None] = ContextVar("orbit_cancellation", default=None)
 
 
 class Cancellation:
+    """Records whether one attempt was canceled, and how its code has reacted."""
+
     def __init__(self) -> None:
         self.is_requested = False
         self.has_lost_lease = False
         self.has_refused = False  # An operation has raised Cancelled.
-        self.has_undone = False
+        self.has_undone = False  # An operation that undoes has begun.
 
     def check_for_caller(self) -> CancelCheck:
         """Decide now whether an operation undoes, because it may begin later in another branch."""
@@ -47,7 +50,7 @@ class Cancellation:
             raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
     def in_event_loop(self) -> AbstractContextManager[object]:
-        """Install `_TaskFactory`, and give it this cancellation during the block."""
+        """Let the asyncio tasks that the block creates undo if their creator does, by installing `_TaskFactory`."""
         loop = asyncio.get_running_loop()
         factory = loop.get_task_factory()
         if not isinstance(factory, _TaskFactory):
@@ -60,6 +63,8 @@ class Cancellation:
 
 @dataclass(frozen=True, slots=True)
 class CancelCheck:
+    """Decides whether one step, wait or child may begin. `is_undo` says that it undoes earlier work."""
+
     cancellation: Cancellation = field(default_factory=Cancellation)
     is_undo: bool = False
 
@@ -116,6 +121,7 @@ class _TaskFactory:
 
 
 def _comes_from_cancel(error: BaseException | None) -> bool:
+    """Whether `error` is a cancel, or was raised while one was being handled."""
     stops = (Cancelled, asyncio.CancelledError)
     seen: set[int] = set()
     while error is not None and id(error) not in seen:

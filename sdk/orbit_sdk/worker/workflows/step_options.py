@@ -64,10 +64,10 @@ class StepRunner:
 
 @dataclass(frozen=True, slots=True)
 class StepOptions:
-    """The options are checked only when a step uses them, so that an error can name it."""
+    """The options of one step. They are checked only when the step runs, so that an error can name the step."""
 
     once: bool
-    refused: object
+    refused: object  # the exceptions which mean that a once step had no effect
     atomic: object = False
     reconcile: object = None
     reconcile_after: object = None
@@ -97,7 +97,10 @@ def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
 
 
 def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
-    """A function with `**kwargs` would accept an option of `ctx.using`, and run without the expected protection."""
+    """Raise ConfigError if `ctx.step` was given an option of `ctx.using`.
+
+    A function with `**kwargs` would accept it as an argument, and run without the expected protection.
+    """
     for keyword in ("atomic", "reconcile", "reconcile_after"):
         if keyword in kwargs:
             advice = f"write using({keyword}=...).step(...) for the option, or using().step(...) for an argument"
@@ -115,6 +118,7 @@ def not_callable(name: str, given: object) -> TypeError:
 def declaration(
     step: str, function: object, after: object, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> str:
+    """Check a reconcile function and its arguments, and encode them for `StepOptions.declaration`."""
     if not is_reconcile_function(function) or (path := _path_of(function)) is None:
         raise ConfigError(f"step {step!r}: reconcile must be {RULE}, so that another worker can call it")
     if not accepts(function, args, kwargs):
@@ -130,6 +134,7 @@ def declaration(
 
 
 def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
+    """Rebuild the call of a reconcile function that `declaration` has encoded."""
     path = call["function"]
     function = _find(path)
     if not is_reconcile_function(function):
@@ -141,7 +146,11 @@ def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
 
 
 def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
-    # Without this test, a stored name could make a worker call any function of a library.
+    """Whether `value` is a function that refers to `Done` or `NotDone`, or whose module imports one of them.
+
+    These are what a reconcile function returns. Without this test, a stored name could make a worker call any function
+    of a library.
+    """
     while isinstance(value, partial):
         value = value.func
     function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
@@ -162,7 +171,10 @@ def _path_of(function: Callable[..., object]) -> str | None:
 
 
 def _find(path: str) -> object:
-    """Import only from packages that the program already uses, and run no `__main__` script."""
+    """Return the object at `module:name`, or None.
+
+    It imports only from packages that the program already uses, and runs no `__main__` script.
+    """
     package, *modules = path.partition(":")[0].split(".")
     if package not in sys.modules or "__main__" in modules:
         return None
@@ -225,4 +237,5 @@ class StepMethod(Protocol):
 
 
 def step_method(method: Callable[..., object]) -> StepMethod:
+    """Give a method the type `StepMethod`. It changes nothing at run time."""
     return cast(StepMethod, method)

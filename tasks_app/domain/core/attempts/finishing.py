@@ -5,11 +5,11 @@ store in place of the worker's error. For example, a task that times out stores 
 and ATTEMPT_TIMEOUT if it fails.
 
 A *shutdown report* says that a drain has ended an attempt. A statement or request that the attempt had sent may still
-be running elsewhere, so the task stays RUNNING and keeps its keys for one more lease. The report is stored meanwhile
-(`has_stopped`), and applied when that lease expires.
+be running elsewhere, so the task stays RUNNING and keeps its resource key and other keys for one more lease. The report
+is stored meanwhile (`has_stopped`), and applied when that lease expires.
 
-A late report is either a repeated one, or one whose lease had expired. The latter does not end the task here. Each
-attempt's first such report is stored for operators.
+A late report either repeats the one that ended the attempt, or arrives after the lease has expired. In the second case,
+it does not end the task here, but the attempt's first such report is stored for operators.
 """
 
 import json
@@ -101,7 +101,7 @@ def _finish_running(
 
 
 def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
-    """The task must be locked and RUNNING."""
+    """Ends the attempt of a locked RUNNING task whose lease has expired."""
     tx = ledger.tx
     assert row.attempt_id is not None
     declarations = declarations or Declarations(tx, [row])
@@ -174,7 +174,10 @@ def _decide_ruling(
 
 
 def _may_have_waited(row: TaskRow) -> bool:
-    """Attempts that ended in a wait use up no retry. If all earlier ones were lost, no query need count the waits."""
+    """Whether an earlier attempt may have ended in a wait, which uses up no retry.
+
+    If all earlier attempts were lost, none did, and the query that counts them can be skipped.
+    """
     earlier_attempts = row.attempts - 1
     return earlier_attempts > row.losses
 
@@ -244,6 +247,7 @@ def _end_or_retry(ledger: Ledger, row: TaskRow, ruling: Ruling, item: FinishItem
 
 
 def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
+    """Returns the columns that lower a retry's priority by one, if its queue is set to do that."""
     if _read_retry_priority(ledger, row.queue_id) != RetryPriority.LOWER:
         return {}
     # Under the policy STRICT, the tier is the negated priority, so the two must change together.
@@ -341,6 +345,7 @@ class LateReports:
             return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
         # The attempt was active just now, so it is too early for an inquiry.
         inquiry_rows.restart_wait(ledger.tx, row, ref)
+        # LEASE_ENDED reports no outcome. It says only that the attempt's code has stopped.
         if item.outcome is Report.LEASE_ENDED:
             ledger.also(*late_attempts.ended_statement(ref.attempt_id))
         else:

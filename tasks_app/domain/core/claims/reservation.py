@@ -64,6 +64,10 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 def _send_with_credential(
     tx: Tx, queries: Sequence[tuple[str, Sequence[Any]]], starter: Starter | None, grants: Grants
 ) -> tuple[Sequence[Sequence[tuple[Any, ...]]], Principal | None]:
+    """Runs the queries, and reads the starter's credential in the same round trip unless `grants` has it.
+
+    Returns their rows, and the `consumer` of `LockedCandidates`.
+    """
     credential_id = "" if starter is None else starter.credential_id
     must_read_credential = bool(credential_id) and credential_id not in grants.consumers
     if not must_read_credential:
@@ -110,6 +114,7 @@ def assign_tasks(
             continue
         may_start = _may_start(task, request, locked.consumer, capacity)
         if may_start and task.retry_mode != RetryMode.SAFE:
+            # The offer records this even if the limit on unsafe starts leaves the task only reserved.
             offer = replace(offer, suits_unsafe_start=True)
             may_start = request.unsafe_starts is not None and request.unsafe_starts.admit(task)
         _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
@@ -128,6 +133,7 @@ def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]
 
 
 def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
+    """Whether the claim may start the task, instead of only reserving it."""
     if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if request.starter.reconciles(task.handler_ref):
@@ -137,7 +143,8 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
     if task.retry_mode != RetryMode.SAFE:
         is_allowed = request.unsafe_starts is not None and _suits_unsafe_start(task, request.starter)
         return is_allowed and _may_wait_as_running(task, capacity)
-    if request.starts_ahead:  # If the worker is lost while the task waits for a slot, the attempt counts.
+    # The task may have to wait for a slot. If the worker is lost meanwhile, the attempt counts all the same.
+    if request.starts_ahead:
         return can_survive_loss(task) and _may_wait_as_running(task, capacity)
     return True
 
@@ -151,7 +158,8 @@ def _may_wait_as_running(task: TaskRow, capacity: Capacity) -> bool:
 def _suits_unsafe_start(task: TaskRow, starter: Starter) -> bool:
     """Whether a crash before the task runs would only make it UNKNOWN.
 
-    An atomic task would fail instead, and a key or a sequence would make other tasks wait for an operator.
+    An atomic task would fail instead, and a key or a sequence would make other tasks wait for an operator. A handler is
+    UNDECLARED if it is not atomic and has no reconcile function.
     """
     return not task.excludes_others and starter.declarations.get(task.handler_ref, UNDECLARED) == UNDECLARED
 

@@ -28,7 +28,9 @@ def open_inquiry(
     step: str | None = None,
     ending: TaskState | None = None,
 ) -> None:
-    """Replaces an earlier inquiry, but keeps the count of how often inquiries have restarted the task.
+    """Opens an inquiry that is due at once. The model `Inquiry` describes the columns.
+
+    It replaces an earlier inquiry, but keeps the count of how often inquiries have restarted the task.
 
     `after_ms` is how long the attempt's calls to other systems may take to arrive.
     """
@@ -67,6 +69,7 @@ class Declarations:
         return UNDECLARED if attempt is None or row.steps == Steps.OPEN else attempt.declaration
 
     def has_stopped(self, row: TaskRow) -> bool:
+        """Whether the worker has reported that its shutdown ended the attempt."""
         attempt = self._by_attempt.get(row.attempt_id)
         return attempt is not None and attempt.has_stopped
 
@@ -98,6 +101,7 @@ def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
 
 
 def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
+    """Opens an inquiry if the task, or its open step, has a reconcile function."""
     if declared.reconcile_after_ms is not None:
         open_inquiry(tx, row, InquiryKind.TASK, after_ms=declared.reconcile_after_ms)
     elif row.steps == Steps.OPEN:
@@ -113,7 +117,8 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     """
     if _may_have_committed(row, is_being_lost=is_being_lost):
         return InquiryKind.ATOMIC
-    # Any other doubt comes from a restore. It does not concern a task with steps, because that is never atomic.
+    # Any other doubt comes from a restore. It does not concern a task with recorded or open steps, because such a task
+    # is never atomic.
     if row.restored_at is None or row.steps >= Steps.RECORDED:
         return None
     # A restore may have erased an atomic attempt that committed. If the last known attempt was not atomic but ran
@@ -137,6 +142,7 @@ def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
 
 
 def is_being_canceled(row: TaskRow) -> bool:
+    """Whether the task is UNKNOWN only until an inquiry shows that it can be canceled."""
     if row.state is not TaskState.UNKNOWN:
         return False
     return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()

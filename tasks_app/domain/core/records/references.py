@@ -37,13 +37,14 @@ def newest_task_query(namespace_id: str, reference: str | None) -> Query:
 
 
 def resolve(namespace_id: str, reference: str) -> str | None:
-    """The caller must check the queue scope."""
+    """Returns the ID of the newest task with this reference. The caller must check the queue scope."""
     with reading() as tx:
         task_id: str | None = tx.rows(*newest_task_query(namespace_id, reference))[0][0]
     return task_id
 
 
 def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
+    """Returns the key with which each task was submitted, by task ID. Replays and the tasks of plans are left out."""
     keys: dict[str, str] = {}
     missing = set(task_ids)
     for gap_ms in (_USUAL_GAP_MS, LARGEST_GAP_MS):
@@ -63,6 +64,7 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
 
 
 def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
+    """Matches the rows whose IDs were created within `gap_ms` of one of these tasks."""
     ranges: list[list[int]] = []
     for at_ms in sorted(map(timestamp_ms, task_ids)):
         if ranges and at_ms - gap_ms <= ranges[-1][1]:

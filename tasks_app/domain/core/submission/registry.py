@@ -1,4 +1,8 @@
-"""Registers handlers and resource keys on first use, in a separate transaction, never in the one that needs them."""
+"""Gives handlers and resource keys their refs, by creating their rows on first use.
+
+The rows are created in a separate transaction. One that needs a missing ref raises `Unregistered`, and its caller
+registers what is missing and tries again.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -8,7 +12,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.queries.reads import TaskView
 
-Handler = tuple[str, str]
+Handler = tuple[str, str]  # name, version
 
 _CACHE_SIZE_MAX = 10_000
 # (namespace, name, version) -> ref. A handler's row never changes and is never deleted.
@@ -30,6 +34,7 @@ class Unregistered(Exception):
 
 
 def require_refs(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> Refs:
+    """Returns the tasks' refs from the cache and `resource_refs`, without a query. Raises Unregistered."""
     handlers = {(task.handler, task.handler_version) for task in tasks}
     resource_keys = {task.resource_key for task in tasks if task.resource_key is not None}
     cached = cached_handler_refs(namespace_id, handlers)
@@ -73,6 +78,7 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
     if missing:
         _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
         refs = run_transaction(read)
+    # This saves the ledger a query for the handler's version when a task ends.
     watches.remember_versions({ref: version for (_, version), ref in refs.items()})
     if not with_steps:  # The cache serves new tasks, so it has only the rows without steps.
         if len(_cache) > _CACHE_SIZE_MAX:

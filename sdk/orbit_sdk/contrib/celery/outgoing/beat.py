@@ -20,14 +20,14 @@ from orbit_sdk.contrib.django.outbox import entries
 
 _log = logging.getLogger("orbit_sdk.celery")
 RETRY_SECONDS = 1.0
-# A message that the database never accepts must not stop the other schedules.
+# How often a message is tried again. One that the database never accepts must not stop the other schedules.
 REFUSALS_MAX = 60
 _OUTAGES = (OperationalError, InterfaceError, InternalError)  # A read-only PostgreSQL raises the last one.
 _is_ticking: ContextVar[bool] = ContextVar("orbit_celery_is_ticking", default=False)
 
 
 def pause_during_outages(scheduler: Scheduler) -> None:
-    """A run stays due during the pause, so it survives a restart of beat."""
+    """Make each tick wait for the database first. A run stays due meanwhile, so it survives a restart of beat."""
     internals.surround_ticks(scheduler, _tick_when_available)
 
 

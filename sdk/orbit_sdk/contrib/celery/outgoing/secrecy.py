@@ -28,8 +28,8 @@ _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
 def classified(app: Celery, message: Message) -> Message:
     """Return the message with its `Secrecy` property and safe reprs, or unchanged if nothing in it is secret.
 
-    A chain's first message contains the arguments of the later steps, so it is sensitive if any step is. A retry or a
-    replacement inherits the secrecy of the task that sends it.
+    A chain's first message contains the arguments of the later steps, so it is sensitive if any step is. A retry, or a
+    replacement from `Task.replace()`, inherits the secrecy of the task that sends it.
     """
     body = _body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
     signature_arguments, later_steps = list(signatures_in(body[:2])), list(signatures_in(body[2:]))
@@ -69,6 +69,7 @@ def passing_on(request: dict[str, Any]) -> AbstractContextManager[object]:
 
 
 def _body_of(message: Message) -> list[Any]:
+    """Return the body as it was before serialization, if that is known. Otherwise decode the message."""
     try:
         body = messages.published_body(message.id) or message.as_kombu([message.content_type]).payload
     except DecodeError:  # The worker reports an undecodable message.
@@ -93,4 +94,5 @@ def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:
 
 
 def _marked(message: Message, secrecy: Secrecy, reprs: dict[str, Any]) -> Message:
+    """Return a copy with this secrecy. `reprs` replace those of the message, so an empty dictionary keeps them."""
     return replace(message, headers=message.headers | reprs, properties=message.properties | {SECRECY: secrecy.value})

@@ -23,13 +23,13 @@ class Stage(enum.Enum):
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     REVOKED = enum.auto()
-    IGNORED = enum.auto()  # after `Ignore` or `replace()`
-    MOVED = enum.auto()  # retried in another queue
+    IGNORED = enum.auto()  # The task raised `Ignore`, or was replaced with `Task.replace()`.
+    MOVED = enum.auto()  # The task was retried in another queue, as a new task in Orbit.
 
 
 class Transition(enum.Enum):
     START = enum.auto()  # An attempt begins, perhaps after one that was lost.
-    END = enum.auto()
+    END = enum.auto()  # The delivery gets a result, or a run returns it to its queue.
     OVERRULE = enum.auto()  # Orbit's final state differs from the result that was reported.
     REOPEN = enum.auto()  # The task is replayed.
     LINK = enum.auto()  # The synchronizer learns the task's ID before any attempt does.

@@ -19,7 +19,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.pools import connection_without_pool
 
 _log = logging.getLogger("orbit_sdk.celery")
-STEP_SECONDS = 2
+STEP_SECONDS = 2  # Each pause is this much longer than the previous one.
 PAUSE_SECONDS_MAX = 30
 CONNECT_SECONDS = 10
 # These patterns match an error's text, because a code is not always available. libpq has none for a failure to connect.
@@ -33,14 +33,17 @@ _MISCONFIGURED = re.compile(r"does not exist|pg_hba\.conf|no password supplied|p
 
 
 class DatabaseWait:
-    """All steps of one start share the retries that Celery's settings allow."""
+    """Retries the steps of a worker's start. Together, they get the retries that Celery's settings allow."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._retries = 0
 
     def until_connected(self) -> None:
-        """An error is only logged, and left for the step that needs the database."""
+        """Wait until the outbox's database accepts a connection.
+
+        An error is only logged. The first step that needs the database will raise it again.
+        """
         try:
             self.retrying(_connect)
         except DatabaseError as error:
@@ -81,7 +84,7 @@ def _is_down(error: Exception) -> bool:
 
 
 def _connect() -> None:
-    """Bypass any pool, which would hide why the connection fails."""
+    """Open and close a test connection. It bypasses any pool, which would hide why the connection fails."""
     probe = connection_without_pool(entries.database(), connect_timeout=CONNECT_SECONDS)
     if probe.vendor in ("postgresql", "mysql"):
         with _exiting_on_signals(), closing(probe):

@@ -1,6 +1,7 @@
 """Builds Celery's `Request` for a delivery, and gives Celery the conclusions and log records that its tracer misses.
 
-Those conclusions are a revoke, a hard time limit and a lost worker.
+Those conclusions are a revoke, a hard time limit and a lost worker. `@concealed` masks the request's secret arguments
+during a function, and activates its tenant.
 """
 
 import logging
@@ -53,7 +54,8 @@ def request_without_body(task: Task, message: Message) -> Request:
 def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
     """Keep a replay from sending the chain and callbacks again, and from being counted twice by its chord.
 
-    If the chord's member is a chain, a failure has been counted for its later steps too.
+    `has_succeeded` and `has_ended` describe the delivery's earlier runs. If the chord's member is a chain, its failure
+    was counted on behalf of its later steps, so they must not be counted either.
     """
     if delivery.has_succeeded:
         request.update(chain=None, callbacks=None)
@@ -97,7 +99,10 @@ def failure_of(error: BaseException) -> Conclusion:
 
 @concealed
 def fail(request: Request, delivery: Delivery, error: Exception) -> None:
-    """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if `delivery` is stale."""
+    """Store the task's failure, and then call its errbacks, hooks and receivers.
+
+    Do nothing if `delivery` is *stale*, which means that its row has changed since it was read.
+    """
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
         with presence.watching_hooks(request, delivery.reference):

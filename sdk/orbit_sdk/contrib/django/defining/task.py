@@ -58,7 +58,10 @@ class OrbitTaskExpired(Exception):
 
 
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
-    """Declares the slot for `DeferredFields`, because a dataclass with `slots=True` has slots only for its fields."""
+    """Adds the slot for `DeferredFields`, which loads a field only when it is first read.
+
+    `OrbitTask` cannot declare it, because a dataclass with `slots=True` has slots only for its fields.
+    """
 
     __slots__ = ("_load_deferred",)
 
@@ -93,14 +96,16 @@ class OrbitTask(_DeferrableTask, Schedulable):
     sensitive: bool | None = None
     step_retry: Any = None
     on_failure: Any = None
-    _cleared: tuple[str, ...] = field(default=(), repr=False)  # turned off by `using`, whatever the settings say
+    # The options that `using()` has turned off. The defaults in the settings do not apply to them.
+    _cleared: tuple[str, ...] = field(default=(), repr=False)
     tags: Any = None
-    _added_tags: TagSources = field(default=(), repr=False)  # by `using`
+    _added_tags: TagSources = field(default=(), repr=False)  # those that `using()` has added to `tags`
     sequence_key: Any = None
     sequence_on_failure: Any = None
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
-        # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
+        # Django's own decorator passes its keywords on to this class. For an unknown one, raise an error that lists the
+        # valid ones, which Python's own TypeError would not do.
         valid_names = [member.name for member in fields(cls) if member.name not in _NOT_OPTIONS]
         given_names = [name for name in given if name not in _NOT_OPTIONS]
         refuse_unknown(given_names, valid_names)
@@ -111,7 +116,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             options = own_options(self)
             if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
                 raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
-        # Validation has made these tuples, which keep the task hashable.
+        # Keep the validated values, in which lists have become tuples, so that the task is hashable.
         object.__setattr__(self, "retry_on", options.retry_on)
         object.__setattr__(self, "aliases", options.aliases)
         object.__setattr__(self, "schedule", options.schedule)
@@ -234,6 +239,7 @@ def copy_task[T: DjangoTask](task: T) -> T:
 
 @contextmanager
 def as_invalid_task(task: DjangoTask) -> Iterator[None]:
+    """Turn a ConfigError in the block into Django's InvalidTaskError, which names the task."""
     try:
         yield
     except UnknownOption:  # It stays a TypeError, like any other unexpected keyword argument.

@@ -34,6 +34,7 @@ class SupersededInOutbox(TaskSuperseded):
 
     def __init__(self, reference: str, superseded_by: str) -> None:
         self.superseded_by = superseded_by
+        # The parent's constructor is skipped, because it needs a task from Orbit.
         OrbitError.__init__(self, f"task {reference} was superseded by {superseded_by}")
 
 
@@ -41,6 +42,7 @@ class OutboxHandle(TaskHandle[Any]):
     """A task that is sent after the transaction commits. `task_id` and `task` need it to have been sent."""
 
     def __init__(self, app: AppClient, reference: str, *, deduplicated: bool = False) -> None:
+        # The parent's constructor is not called, because the task has no ID until it is sent.
         self._deduplicated = deduplicated
         self._app = app
         self.reference = reference
@@ -49,7 +51,7 @@ class OutboxHandle(TaskHandle[Any]):
 
     @classmethod
     def write(cls, app: AppClient, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
-        (earlier,) = write_call(call, definition).earlier
+        (earlier,) = write_call(call, definition).earlier  # the entry that already had this key, or None
         return cls(app, reference_of(call.key), deduplicated=earlier is not None)
 
     @classmethod
@@ -63,7 +65,8 @@ class OutboxHandle(TaskHandle[Any]):
         handle = cls(app, result_id)
         entry = outbox.find(result_id)
         task = handle._reader().task(result_id) if entry is None else outbox.decode_request(entry.request)
-        if entry is None or entry.task_id:  # The task was sent, so a missing entry no longer means uncommitted.
+        # The task was sent. If its entry is missing from now on, it has been pruned.
+        if entry is None or entry.task_id:
             handle._prunable_at = datetime.now(UTC)
         return Found(handle, task.handler, task.handler_version, task.tags)
 
@@ -131,11 +134,13 @@ class OutboxHandle(TaskHandle[Any]):
 
     @property
     def _client(self) -> OrbitClient:
+        """The App's client if it was given one or credentials in code, and otherwise preferably the project's."""
         if self._app.has_own_client:
             return self._app.client
         return self.project_client() or self._app.client
 
     def _reader(self) -> TaskReader:
+        """Choose between the App and the project as `_client` does."""
         if self._app.has_own_client:
             return super()._reader()
         backend = main_backend()
@@ -149,10 +154,13 @@ class OutboxHandle(TaskHandle[Any]):
 
 
 def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
-    """Return None if Orbit has accepted or refused the task."""
+    """Return the state that the entry stands for, or None if Orbit has accepted or refused the task.
+
+    A canceled entry counts as waiting until its tombstone is sent.
+    """
     if entry.has_ended_canceled:
         return TaskState.CANCELED
-    if entry.state != OutboxState.PENDING:  # A canceled entry counts as waiting until its tombstone is sent.
+    if entry.state != OutboxState.PENDING:
         return None
     task = outbox.decode_request(entry.request)
     starts_later = task.available_at is not None and task.available_at > datetime.now(UTC)

@@ -42,8 +42,8 @@ POLL_SECONDS = 0.2  # how often an empty outbox is polled
 QUIET_SECONDS = 1.0  # how often the holder of the lease polls instead, while notifications are reliable
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
-STANDBY_CHECK_SECONDS = 10.0
-BOOKMARK_SECONDS = 1.0
+STANDBY_CHECK_SECONDS = 10.0  # how often a standby checks that it could take over
+BOOKMARK_SECONDS = 1.0  # how often the bookmark is refreshed
 
 STREAM_WAKE_UPS = 5  # This many wake-ups within STREAM_SECONDS are a stream.
 STREAM_SECONDS = 1.0
@@ -130,6 +130,7 @@ class Relay:
         with ExitStack() as cleanup, closing(Turns(_lease, wake_ups)) as turns:
             cleanup.callback(wake_ups.finish)
             if _lease is not None:
+                # Only a holder waits for notifications, and `stopping` must be able to interrupt that wait.
                 wake_ups.watch(stopping)
             pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared, wake_ups.are_reliable)
             while not stopping.is_set():
@@ -140,6 +141,8 @@ class Relay:
                             continue
                         pacer.begin_round()
                         self._table.refresh_bookmark()
+                        # `is_poll` means that the relay listens for notifications, and its wait ended without any
+                        # announcement.
                         is_quiet = wake_ups.is_poll and self._is_quiet()
                         result = self._skip_round() if is_quiet else self.run_once()
                         is_unreachable = self._orbit.is_unreachable and not result.sent
@@ -168,6 +171,7 @@ class Relay:
         """Wait for the next round, unless more work is due."""
         made_progress = result.seen > result.later
         is_backlog = made_progress and result.seen >= self._batch
+        # An open cancel is one that Orbit has applied only in part.
         if is_backlog or result.has_more_to_erase or result.has_open_cancels:
             return
         if made_progress:
@@ -190,12 +194,14 @@ class Relay:
         return not has_work
 
     def _skip_round(self) -> RoundResult:
+        """Do the checks that begin a round, without reading the outbox."""
         self._before_round()
         self._orbit.begin_round()
         return RoundResult()
 
     def _update_listening(self, wake_ups: Announcements, turns: Turns, result: RoundResult) -> None:
-        if result.seen and not result.is_retry:  # If only a poll found this work, announcements are unreliable.
+        """Record whether announcements have missed work, and listen for notifications only as the holder."""
+        if result.seen and not result.is_retry:
             wake_ups.record_new_work()
         if turns.is_holder:
             wake_ups.subscribe()
@@ -285,6 +291,7 @@ class Turns:
         return math.inf if self._lease is None else self._lease.seconds_until_due
 
     def is_shared(self) -> bool:
+        """Whether another instance holds the lease, or has recently wanted it."""
         return self._lease is not None and self._lease.is_shared
 
     def wait_for_turn(self, stopping: threading.Event) -> bool:
@@ -304,7 +311,7 @@ class Turns:
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:
-        """Renew the lease. Doing so before the round would delay its entries."""
+        """Renew the lease. This follows the round, so that it does not delay the round's entries."""
         if self._lease is not None:
             if has_sent:
                 self._lease.record_success()
@@ -329,5 +336,5 @@ class Turns:
             is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
             if not is_stream:
                 return True
-            stopping.wait(BATCHING_SECONDS)  # This handles a stream's wake-ups in batches.
+            stopping.wait(BATCHING_SECONDS)  # Let a stream's wake-ups gather, instead of waking for each.
         return False

@@ -43,6 +43,7 @@ class ProjectGuard:
         return row is not None and self._current().is_copy_of(Fingerprint.from_json(row.fingerprint))
 
     def copy_id(self) -> str:
+        """Return the ID that an operator passes to `orbit_confirm_database` to confirm this particular copy."""
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
     def outbox_fingerprint(self) -> str:
@@ -63,11 +64,12 @@ class ProjectGuard:
         return self.refusal() if self.is_copy() else ""
 
     def refusal(self) -> str:
+        """Return the error message for a copy, without checking that this database is one."""
         refusal = (
             "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To allow "
             f"sending the copied outbox from here, run `manage.py {self._confirmation()}`"
         )
-        # A `NodeDatabase` row shows that NODE was used.
+        # A `NodeDatabase` row shows that the project has used NODE, so Orbit's database may be a copy too.
         if apps.get_model("orbit_outbox", "NodeDatabase").objects.using(self._using).exists():
             refusal += (
                 ".\nThat does not confirm Orbit's database. With NODE, start `manage.py orbit`, which checks both"
@@ -112,6 +114,7 @@ class ProjectGuard:
             self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=updated.to_json())
 
     def _adopt(self) -> None:
+        """Store the first fingerprint, which makes this database an original."""
         if self._has_seen_fingerprint:  # A dump may be loading, and a new row would displace the dump's own.
             raise ConfigError("the project's database was emptied or is being replaced; restart this command")
         self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})

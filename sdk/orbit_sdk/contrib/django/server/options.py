@@ -74,6 +74,7 @@ class NodeOptions:
 
     @property
     def tokens(self) -> list[str]:
+        """The API tokens of the project's credential: the current one, and then one for each fallback key."""
         # Stored credentials depend on this derivation, so it cannot change.
         return [Secret(f"orbit_{_derive(key, f'token {self.name}')}") for key in self.secret_keys]
 
@@ -91,6 +92,7 @@ class NodeOptions:
 
     @property
     def is_on_network(self) -> bool:
+        """Whether other machines may be able to reach the server."""
         if not is_loopback(self.host):
             return True
         return bool(self.url) and not is_loopback(urlsplit(self.url).hostname or "")
@@ -101,7 +103,7 @@ class NodeOptions:
 
 
 def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
-    """Return None if NODE is not set. Errors show no secrets."""
+    """Parse NODE, or return None if it is not set. Errors show no secrets."""
     hide_secrets(options)
     node = options.get("NODE")
     if node is None:
@@ -173,6 +175,7 @@ def _secret_keys(own_key: str) -> tuple[bytes, ...]:
     if own_key:
         return (own_key.encode(),)
     fallbacks = [force_bytes(key) for key in settings.SECRET_KEY_FALLBACKS]
+    # The server accepts the token of each fallback, so a weak one would give it a token that can be guessed.
     return force_bytes(settings.SECRET_KEY), *(key for key in fallbacks if not _is_weak(key))
 
 
@@ -312,6 +315,7 @@ def _hide(container: MutableMapping[object, object], name: object) -> list[Secre
 
 
 def _is_secret(name: str, value: str) -> bool:
+    # An "@" may follow a password in a URL.
     return "@" in value or (bool(value) and name.endswith(_SECRET_SUFFIXES))
 
 

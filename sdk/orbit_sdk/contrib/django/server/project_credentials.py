@@ -23,7 +23,10 @@ def main_credentials() -> Credentials | None:
 
 
 def project_credentials(options: Mapping[str, Any]) -> Credentials:
-    """This makes no query or request, so it works during an import and in a coroutine."""
+    """Return the credentials for a backend's OPTIONS.
+
+    This makes no query or request, so it works during an import and in a coroutine.
+    """
     node = node_options(options)
     if node is None:
         return find_credentials(options)

@@ -183,6 +183,7 @@ class OutboxChangeList(ChangeList):
         if SHOWN_FROM in self._request.POST:
             return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
         newest_first = all_entries().filter(end).order_by("-pk").values_list("pk", flat=True)
+        # The IDs of the part's oldest entry, and of the next older one.
         last_and_next = list(newest_first[PART_SIZE - 1 : PART_SIZE + 1])
         has_older_entries = len(last_and_next) == 2
         if has_older_entries:
@@ -192,6 +193,7 @@ class OutboxChangeList(ChangeList):
         return Scope(Kind.PART if has_upper_end else Kind.WHOLE, end)
 
     def _size_of(self, state: str) -> int:
+        """Count the entries in a state, but stop at PART_SIZE + 1."""
         if state not in self._state_sizes:
             self._state_sizes[state] = in_state(state).values("pk")[: PART_SIZE + 1].count()
         return self._state_sizes[state]
@@ -218,6 +220,7 @@ def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) 
 
 
 def _near(entries: Iterable[OutboxEntry]) -> Q:
+    """Match the entries whose IDs are within half a part of one of these."""
     ranges = [Q(pk__range=(entry.pk - PART_SIZE // 2, entry.pk + PART_SIZE // 2)) for entry in entries]
     # The first condition matches nothing, whereas an empty Q would match everything.
     return Q(Q(pk__in=[]), *ranges, _connector=Q.OR)
@@ -257,6 +260,7 @@ def in_state(state: str) -> QuerySet[OutboxEntry]:
 
 
 def exact_matches(term: str) -> list[OutboxEntry]:
+    """Return the entries whose idempotency key, reference or task ID is `term`."""
     matches = list(all_entries().filter(key_digest=outbox.digest_of(term)))
     identifier = term.lower()
     if is_id(identifier):
@@ -283,7 +287,10 @@ def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
 
 
 def _by_time(task_id: str) -> list[OutboxEntry]:
-    """An entry is usually sent soon after it becomes due, so read backwards by due time from the task's creation."""
+    """Find a task's entry by the time in the task's ID.
+
+    An entry is usually sent soon after it becomes due, so this reads backwards by due time from the task's creation.
+    """
     latest = project_time(datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW)
     connection = connections[outbox.database()]
     # Without an index hint, MariaDB can read all sent entries from the newest one back to `latest`.

@@ -70,6 +70,7 @@ def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stor
         raise ConfigError(EXPECTED)
     args, kwargs = types_of(task).arguments(call.args, call.kwargs, call.typed)
     policy = policy or project.backend.known_policy()
+    # The stored tags name the schedule's tenant, to which the new submission must belong too.
     tenant = tenants.tenant_in(stored.get("tags", ()))
     with nullcontext() if tenant is None else tenants.defaulting_to(tenant):
         submission = submission_of(task, Call(args, kwargs, task.priority), policy, options_of(task, project.backend))

@@ -8,7 +8,10 @@ from orbit_sdk.errors import ConfigError
 
 
 def database_of(atomic: bool | str) -> str:
-    """True means the outbox's database, so that the tasks which the function enqueues commit with it."""
+    """Return the alias that the option `atomic` names.
+
+    True means the outbox's database, so that the tasks which the function enqueues commit with it.
+    """
     alias = atomic if isinstance(atomic, str) else router.db_for_write(OutboxEntry)
     if alias not in connections.settings:
         raise ConfigError(f"atomic names the database {alias!r}, which is not in DATABASES")

@@ -1,6 +1,8 @@
 """Postpones the outbox rows that an early callback wrote, until the late callbacks before it have run.
 
-The worker keeps moving their date, which relays of every release respect. After a crash, they become due by themselves.
+The rows commit with the work, so a relay could otherwise send them out of the order of the callbacks. Relays of every
+release leave a row alone until it is due, so the worker keeps moving the rows' dates into the future. After a crash,
+they become due by themselves.
 """
 
 import re
@@ -35,7 +37,11 @@ _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote 
 
 
 class PostponedRows:
-    """Postpones one transaction's rows. Each `add` runs a callback, whose rows one `release_next` later releases."""
+    """Postpones one transaction's rows.
+
+    `add` runs an early callback, and postpones what it wrote. Each `release_next` releases the rows of one callback, in
+    the order of the calls of `add`.
+    """
 
     def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx
@@ -89,6 +95,8 @@ class PostponedRows:
 
 
 class _CallbackRows:
+    """The entries and commands that one callback has written. `collecting` finds them while it runs."""
+
     def __init__(self, alias: str) -> None:
         self._alias = alias
         self._connection = connections[alias]
@@ -130,6 +138,7 @@ class _CallbackRows:
         commands.update(next_attempt_at=moment, created_at=moment)
 
     def _entries(self) -> Iterator[QuerySet[OutboxEntry]]:
+        """Yield the collected entries in batches, except those that a relay has already tried to send."""
         untried = OutboxEntry.objects.using(self._alias).filter(attempts=0, task_id="")
         for digests in batched(self._digests, KEYS_PER_QUERY, strict=False):
             yield untried.filter(key_digest__in=digests)

@@ -25,7 +25,7 @@ from tasks_app.states import LEASED, EventType, TaskState
 INTEREST_IDS_MAX = 250  # A filter with more ids costs as much as reading `ROWS_MAX` events.
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
 OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # long enough even if every transaction is slow
-OWN_SECONDS = 2.0
+OWN_SECONDS = 2.0  # for how long an event is recognized as one that this process has committed
 
 _STATES_WITHOUT_PERMIT = frozenset(TaskState) - LEASED
 
@@ -59,6 +59,7 @@ class EventTail:
     """Call `read` in a thread, and the rest in the event loop."""
 
     def __init__(self, load: Load = UNLOADED) -> None:
+        # While it is busy, the hub passes `read` an `Interest`, so that the database filters the events.
         self.is_busy = False
         self._load = load
         self._after: str | None = None  # the newest event id that was read
@@ -67,6 +68,7 @@ class EventTail:
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def record_local(self, hint: Hint) -> None:
+        """Remembers a commit of this process, so that its event is skipped."""
         if not hint.task_id or hint.kind not in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
             return
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
@@ -80,8 +82,9 @@ class EventTail:
         return self._after is not None and event_id <= self._after
 
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
-        """Returns the events since the last read, or only those of `interest`. Beyond `ROWS_MAX`, the oldest are
-        skipped: a server that busy is claiming anyway.
+        """Returns the events since the last read, or only those of `interest`. The first call returns none.
+
+        Beyond `ROWS_MAX`, the oldest are skipped, because a server that busy is claiming anyway.
         """
         look_back_us = OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US
         floor = ids.id_floor(now_us - look_back_us)
@@ -89,7 +92,7 @@ class EventTail:
             if self._after is None:
                 self._after = ids.id_floor(tx.now_us)
                 return []
-            # An event with an older id may have committed since.
+            # The read goes back to `floor`, because an event with an older id may have committed since the last one.
             window = self._window(tx, min(self._after, floor), interest)
         self._after, self.is_busy = max(self._after, window.newest_id), window.is_busy
         return window.events

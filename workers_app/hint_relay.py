@@ -13,8 +13,9 @@ PENDING_MAX = 100_000  # beyond this the oldest are dropped; a lost hint delays 
 
 class HintRelay:
     def __init__(self) -> None:
-        # The hub and the long polls share these two. `polled_ids("task")` returns the tasks that long polls wait for,
-        # and `polled_ids("events")` the namespaces.
+        # The hub, which serves the workers, shares these two with the long polls. `polled_ids("task")` returns the
+        # tasks that long polls wait for, and `polled_ids("events")` the namespaces. `pace` lets an idle server poll
+        # less often.
         self.polled_ids: Callable[[str], Collection[str]] = lambda kind: ()
         self.pace = PollPace()
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)

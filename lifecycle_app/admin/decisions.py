@@ -19,7 +19,7 @@ from tasks_app.admin.forms.actions import AdminAction, FormData, Outcome, Reason
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.instants import parse_rfc3339, to_datetime
 
-Entry = dict[str, Any]
+Entry = dict[str, Any]  # one piece of an intent's evidence
 
 _KINDS: dict[str, StrOrPromise] = {
     Kind.SUBMIT: _("Submission to the upstream service"),
@@ -44,7 +44,7 @@ _FACTS: dict[str, StrOrPromise] = {
     "owner": _("Orbit node"),
     "recovered_by": _("Recovered by"),
 }
-_PAYLOAD_FACTS = ("answer", "error")
+_PAYLOAD_FACTS = ("answer", "error")  # hidden from users who may not read payloads
 _VALUES: dict[tuple[str, object], StrOrPromise] = {
     ("found", True): _("Yes"),
     ("found", False): _("No"),
@@ -61,8 +61,9 @@ _VALUES: dict[tuple[str, object], StrOrPromise] = {
 
 
 class DecisionForm(ReasonForm):
-    """`_action` makes a subclass for each `decision`. Its `check` is a statement that the operator must tick, or empty
-    if the decision changes nothing.
+    """The form of one `decision`, for which `_action` makes a subclass.
+
+    `check` is a statement that the operator must tick, or empty if the decision changes nothing.
     """
 
     field_order = ("checked", "reason")
@@ -101,7 +102,7 @@ def _action(
             seen_storage_node_id=node_id or "",
         )
         looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
-        if looked_up is None:
+        if looked_up is None:  # Only the decision LOOKUP has a result.
             is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
             return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_deleted=is_deleted)
         if looked_up.is_other_generation(intent.operation_id):
@@ -196,6 +197,7 @@ class EvidenceLine(NamedTuple):
 
 
 def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
+    """Formats one piece of evidence for the page. A fact without a label is shown last, under its own name."""
     if not may_read_payload:
         entry = {name: HIDDEN if name in _PAYLOAD_FACTS else value for name, value in entry.items()}
     kind: str = entry["kind"]
@@ -222,6 +224,7 @@ def _value(name: str, value: Any) -> StrOrPromise:
 
 
 def caution(decision: Decision, entries: Sequence[Entry]) -> StrOrPromise | None:
+    """Returns a warning unless the latest check of the upstream supports a decision about the submission."""
     lookups = [entry for entry in entries if entry["kind"] == Kind.LOOKUP]
     if decision not in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
         return None

@@ -25,6 +25,7 @@ ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
+# A mail address.
 _ADDRESS: Final = re.compile(r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[\w-]+(\.[\w-]+)*", re.ASCII)
 # A host name or an IPv4 address, or else an IPv6 address without its brackets.
 _HOST: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9a-f]*:[0-9a-f:.]+", re.ASCII)
@@ -36,8 +37,8 @@ class Kind:
     parse: Callable[[str], Any]
     show: Callable[[Any], str] = str
     found: Callable[[str], str] = for_message  # formats invalid text for an error message, without any password
-    unset: Any = None
-    clean: Callable[[str], str] = unquoted
+    unset: Any = None  # the value of a setting that is not given and has no default
+    clean: Callable[[str], str] = unquoted  # prepares the text for `parse`
 
 
 def _kind(
@@ -66,13 +67,13 @@ def choice(*words: str, aliases: Mapping[str, str] | None = None) -> Kind:
 
 
 def text(shortest: int, longest: int) -> Kind:
-    """A secret or a token. Quotes are part of the value."""
+    """Returns the kind of a secret or a token. Quotes are part of the value."""
     expected = f"{shortest} to {longest} printable ASCII characters without spaces"
     return replace(_kind(expected, re.compile(rf"[\x21-\x7e]{{{shortest},{longest}}}").fullmatch), clean=trimmed)
 
 
 def printable(longest: int) -> Kind:
-    """A name. Quotes are part of the value."""
+    """Returns the kind of a name. Quotes are part of the value."""
     expected = f"1 to {longest} printable characters"
     return replace(_kind(expected, lambda value: printable_fault(value, length_max=longest) is None), clean=trimmed)
 
@@ -259,6 +260,7 @@ def _parse_mail_server(value: str) -> MailServer:
 
 
 def _parse_address(value: str) -> str:
+    """Parses a mail address, unlike `parse_address`."""
     if not _ADDRESS.fullmatch(value):
         raise InvalidValue("Write only the address, such as ops@example.com.")
     return value
@@ -306,6 +308,7 @@ _ENTRIES: Final = list_of("application=key", _parse_entry, separator=",")
 
 
 def _parse(text: str) -> tuple[LoginKey, ...]:
+    """Parses a list of login keys."""
     entries: tuple[LoginKey, ...] = _ENTRIES.parse(text)
     # An entry may be repeated exactly. If there are fewer keys than distinct entries, two applications share one.
     if len({entry.key for entry in entries}) != len(set(entries)):

@@ -1,7 +1,8 @@
 """The base classes of Orbit's model admins. Their pages are read-only and never count the rows of a large table.
 
-A form's hidden field `seen` is the target's state when the form was opened. If that changes, the form is *stale*, and
-appears again with the operator's edits. Its field `shown` identifies those, with digests of the initial values.
+An action's form has two hidden fields. `seen` is the target's state when the form was opened. If the state has changed
+when the form is sent, the form is *stale*, and appears again with the current values and the operator's edits. `shown`
+has digests of the initial values, which tell which fields the operator has edited.
 
 An action that creates an object has a `CreateForm`, and its target is None.
 """
@@ -51,6 +52,7 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
+# For each column of a list that shows a related object, the path for `select_related`.
 _RELATED: Final = {
     "application": "application",
     "namespace": "namespace__application",
@@ -64,6 +66,7 @@ Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
 
 
 def _keeping_list(request: HttpRequest, address: str) -> str:
+    """Adds to `address` the filters of the list from which the user came."""
     return with_list_filters(address, request.GET.get(LIST_FILTERS, ""))
 
 
@@ -95,7 +98,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NO_TENANT if it has none
     hidden_fields: tuple[str, ...] = ()
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
-    payload_fields: tuple[str, ...] = ()
+    payload_fields: tuple[str, ...] = ()  # fields that require the read_payload permission
     payload_members: Mapping[str, str] = {}  # JSON field -> its one member that requires the read_payload permission
     change_form_template = "orbit/object.html"
     change_form_outer_before_template = "orbit/panel.html"
@@ -153,7 +156,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
-        """Lists are paged in the order of `keyset`."""
+        """No column is sortable, because lists are paged in the order of `keyset`."""
         return ()
 
     def get_list_select_related(self, request: HttpRequest) -> Any:
@@ -251,6 +254,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         for action in self.object_actions:
             if action.is_allowed_for(operator) and action.applies_to(target):
                 address = _keeping_list(request, self.action_address(target, action))
+                # An action that `is_at_once` has no confirmation page, so its button submits the form itself.
                 form = self._fresh_form(request, action, target) if action.is_at_once else None
                 buttons.append((action, address, form))
         return buttons
@@ -275,6 +279,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self.address("action", target.pk, action.name)
 
     def row_button(self, row: models.Model, *names: str) -> str:
+        """Returns a button for the first of the named actions that applies to the row."""
         for action in self.object_actions:
             if action.name in names and action.applies_to(row):
                 link = '<a class="orbit-button orbit-button-small" href="{}">{}</a>'
@@ -333,13 +338,14 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             if action.applies_to(target):
                 form.add_domain_error(error)
             else:
-                messages.error(request, error_messages.explain(error))
+                messages.error(request, error_messages.explain(error))  # The page will not show the form.
             return self._action_page(request, action, form)
         clear_attention_cache()
         page = _keeping_list(request, outcome.address or self.address("change", target.pk))
         return self.report(request, action, outcome, self._list_address(request) if outcome.is_deleted else page)
 
     def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
+        """Shows the outcome of an action, and leads to the address `back`."""
         if outcome.secret is not None:
             # A new secret, such as a token, appears only in this response, which browsers do not cache. A redirect
             # would need a message, which Django stores in a cookie or the session.
@@ -351,6 +357,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return redirect(back)
 
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
+        """Shows the form again for the `current` target, and marks the fields that someone else has changed too."""
         messages.warning(request, action.stale_message(form.cleaned_data["seen"], current))
         fresh = self._fresh_form(request, action, current)
         merged = self.build_form(request, action, initial={**fresh.initial, **actions.edits_in(form)}, target=current)

@@ -21,6 +21,8 @@ class Subject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Respondent:
+    """A worker that answers inquiries. `handlers` says which of its handlers are atomic or can be reconciled."""
+
     credential_id: str
     worker_name: str
     queue_ids: tuple[str, ...]

@@ -94,7 +94,10 @@ def ruling_of(
     retry_requested: bool = False,
     retry_after_ms: int | None = None,
 ) -> Ruling:
-    """The last three arguments apply to a FAILED report. `random_unit` (0 to 1) sets the jitter."""
+    """Returns what follows from `report`. The last three arguments apply to a FAILED report.
+
+    A task is not retried after its `max_losses`-th loss. `random_unit` (0 to 1) sets the jitter of the backoff.
+    """
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.
@@ -119,6 +122,7 @@ def ruling_of(
         return _end(TaskState.FAILED, AttemptState.FAILED, running.losses)
     if report is Report.CANCELED:
         return _canceled(running, reason, now_us, random_unit)
+    # Only LEASE_ENDED remains.
     if running.has_made_progress and _is_orderly_stop(running, reason):
         running = replace(running, max_attempts=running.max_attempts + 1)
         return replace(_lease_ended(running, reason, now_us, max_losses, random_unit), is_uncounted=True)
@@ -203,6 +207,7 @@ def _is_orderly_stop(running: Running, reason: StopReason) -> bool:
 def _next_attempt_at(
     running: Running, now_us: int, random_unit: float, retry_after_ms: int | None, *, is_requested: bool = False
 ) -> int | None:
+    """Returns the time of the retry, or None if the task gets none."""
     mode = running.retry.mode
     may_repeat = mode == RetryMode.SAFE or (mode == RetryMode.ON_REQUEST and is_requested)
     if not may_repeat or running.attempts >= running.max_attempts:
@@ -220,7 +225,10 @@ def _next_attempt_at(
 def _retry(
     running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
 ) -> Ruling:
-    """A SAFE task with a reconcile function becomes UNKNOWN instead, until its work is found to have had no effect."""
+    """Schedules a retry at the time `at`.
+
+    A SAFE task with a reconcile function becomes UNKNOWN instead, until its work is found to have had no effect.
+    """
     if running.has_reconcile and running.retry.mode == RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY

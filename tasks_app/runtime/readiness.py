@@ -65,7 +65,7 @@ def _server() -> str | None:
 
 
 def _migrations() -> str | None:
-    """No migration is reverted under a running server, so one success is enough."""
+    """Checks that all migrations are applied. None is reverted under a running server, so one success is enough."""
     if not _migrated.is_set():
         missing = count_missing_migrations()
         if missing:

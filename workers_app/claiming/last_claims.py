@@ -1,6 +1,6 @@
 """Remembers why claims got fewer tasks than they asked for, and announces work as soon as that reason is gone.
 
-A finish in a queue at its `max_running` is worth a claim, and one in an empty queue is not.
+For example, a finished task should cause a claim if its queue was at `max_running`, but not if the queue was empty.
 """
 
 from tasks_app.domain.core.claims.values import ClaimOutcome, EmptyReason
@@ -19,7 +19,7 @@ class LastClaims:
         self.exhausted_queues: set[str] = set()
         self.limited_queues: set[str] = set()
         self.limited_applications: set[str] = set()
-        self._queues_needing_free_slot: set[str] = set()
+        self._queues_needing_free_slot: set[str] = set()  # A claim stopped at a task too slow to prefetch.
         self._queues_left_to_others: set[str] = set()
 
     def record(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
@@ -69,7 +69,7 @@ class LastClaims:
             self._scheduler.announce_work(queue_id=queue_id)
 
     def worker_left(self, claimant: Claimant) -> None:
-        """Lets others take this worker's share. Resets its queues, whose only worker here it may have been."""
+        """Lets others take this worker's share. Also resets its queues, which may have no other worker here."""
         self.shares_changed(claimant)
         self.exhausted_queues.difference_update(claimant.queue_ids)
         self.backlogged_queues.difference_update(claimant.queue_ids)

@@ -1,7 +1,8 @@
 """Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
 
-A `finish` can also start the slot's `next` attempt. A release marked `unsent` undoes a claim's start of an attempt that
-never ran. `rules/attempt_items.py` explains the items' fields.
+A `finish` can also start the slot's `next` attempt. A `release` usually returns a reservation. If the claim has already
+started the attempt but its code never ran, the item is marked `unsent`, and the release undoes that start too.
+`rules/attempt_items.py` explains the items' fields.
 """
 
 import asyncio
@@ -39,7 +40,8 @@ from workers_app.database_clock import DatabaseClock
 
 AnyItem = TypeVar("AnyItem", bound=Item)
 
-# An early renewal raises its attempt's count, and a timely one lowers it. Above this count, answers are delayed.
+# A renewal is *early* if it comes well before it is due. Each raises its attempt's `early_renewals`, and a timely one
+# lowers it. Above this count, answers are delayed.
 EARLY_RENEWALS_MAX = 5
 RELEASE_RETRY_SECONDS = 0.5
 PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on time after this long.
@@ -59,7 +61,7 @@ class AttemptMessages:
     accepts_late_results: bool = False
     accepts_unsafe_starts: bool = False
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
-    _delayed_answers: int = 0
+    _delayed_answers: int = 0  # how many answers `_delay_answer` is holding back now
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
@@ -92,6 +94,7 @@ class AttemptMessages:
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
         for item in items:
+            # To save work, the progress of a flooding application is stored without an event.
             item.with_event = self.principal.application_id not in self.load.flooding
         with self._writing_progress([item.attempt_id for item in items if item.percent is not None]):
             results = await self._commit(self.queues.renew, items)
@@ -148,8 +151,11 @@ class AttemptMessages:
     async def _delay_answer(self) -> None:
         """Slows down a worker that renews too often. It sends its next renewal only after this answer.
 
-        A flooding application waits longer, but for one answer at a time, or it would reach the limit on unanswered
-        messages. A lease must outlast two delays, because a worker counts it from when it sent a renewal.
+        The delay is a tenth of a lease, or a quarter while the application is flooding. Only one answer at a time gets
+        the longer delay, because more would use up the connection's limit on unanswered messages.
+
+        The delay cannot be much longer. A worker counts its lease from when it sent a renewal, so one lease must
+        outlast two delays.
         """
         is_longer = self.principal.application_id in self.load.flooding and not self._delayed_answers
         self._delayed_answers += 1
@@ -185,6 +191,7 @@ class AttemptMessages:
     def _prepare_finish(self, item: FinishItem) -> None:
         attempt = self.owned.get(item.attempt_id)
         if attempt is not None:
+            # These let a claim in the same transaction refill the slot, and find the next task of a sequence.
             item.connection_id = self.connection_id
             item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
             if attempt.started_at is not None:
@@ -241,6 +248,7 @@ class AttemptMessages:
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
         for item in items:
+            # If this worker accepts unsafe starts, the release may undo one of those too.
             item.ref.may_be_unsafe |= self.accepts_unsafe_starts
         results = await self._commit(self.queues.dispatch, [ReleaseItem(item.ref) for item in items])
         for item, result in zip(items, results, strict=True):
@@ -251,7 +259,7 @@ class AttemptMessages:
         return results
 
     async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
-        """Returns the ids of the attempts that were released.
+        """Releases the attempts that the worker cannot have begun, and returns the ids of those that were released.
 
         If a claim has started one, its release is retried during an outage, because its lease would otherwise count as
         lost.
@@ -277,7 +285,7 @@ class AttemptMessages:
     async def _commit(
         self, queue: CommitQueue[AnyItem], items: Sequence[AnyItem], *, malformed: Answer = Answer.LOST
     ) -> list[Result]:
-        """Commits the valid items. `malformed` answers an id or token that Orbit cannot have issued."""
+        """Commits the valid items. An id or token that Orbit cannot have issued gets the answer `malformed`."""
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
         for item in valid:
@@ -295,9 +303,10 @@ class AttemptMessages:
             ref.task_id = attempt.task_id
 
     def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
-        """Drops an attempt after a refusal, unless the message had another token or was meant for another state.
+        """Drops an attempt from `owned` after a refusal, unless the message had another token.
 
-        For example, a `renew` for a reservation is refused, but the worker may yet start it.
+        `running` is the state for which the message was meant, and an attempt in the other state is kept. For example,
+        a `renew` for a reservation is refused, but the worker may yet start it.
         """
         attempt = self.owned.find(ref)
         if attempt is not None and running in (None, attempt.is_running):

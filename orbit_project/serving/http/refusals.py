@@ -10,6 +10,7 @@ from orbit_project.serving.http.messages import Response
 from tasks_app import errors
 from tasks_app.errors import InvalidArgument, OrbitError
 
+# WebSocket close codes.
 _CLOSE_INVALID, _CLOSE_UNAUTHENTICATED, _CLOSE_NOT_FOUND = 4400, 4401, 4404
 _CLOSE_FULL, _CLOSE_RESTARTING, _CLOSE_TRY_LATER = 4429, 1012, 1013
 
@@ -73,6 +74,7 @@ def upgrade_required() -> Refusal:
 
 
 def of_handshake(close_code: int | None, reason: str | None) -> Refusal:
+    """Returns the HTTP response for a WebSocket handshake that was refused with this close code."""
     if close_code == _CLOSE_INVALID:
         return bad_request(reason or "the handshake is not valid")
     if close_code == _CLOSE_UNAUTHENTICATED:

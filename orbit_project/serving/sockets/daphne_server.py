@@ -33,7 +33,7 @@ from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, Orbi
 from tasks_app import limits
 
 APPLICATION_CLOSE_SECONDS = 10  # how long an application may keep running after its connection has closed
-CLOSE_RESTART = 1012
+CLOSE_RESTART = 1012  # the WebSocket close code "Service Restart"
 DAPHNE_HEADER = b"daphne-root-path"  # Daphne would take the path prefix from it.
 
 AsgiApplication = Callable[[dict[str, Any], Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]], Any]
@@ -106,7 +106,7 @@ class OrbitServer(Server):
         self.websockets: set[OrbitWebSocket] = set()
         self.exchanges: set[OrbitRequest] = set()  # complete requests without an answer; a drain waits for them
         self.uploads_bytes = 0  # of all request bodies in memory
-        self.each_tick: list[Callable[[], None]] = []
+        self.each_tick: list[Callable[[], None]] = []  # called every `TICK_SECONDS`
         self._message_bytes_max = message_bytes_max
         self._connections_max = connections_allowed(server_limits.CONNECTIONS_MAX, others=NODE_CONNECTIONS_MAX)
         self._applications: dict[OrbitWebSocket, asyncio.Task[None]] = {}
@@ -149,6 +149,7 @@ class OrbitServer(Server):
         receiver.report(self.connection_count)
 
     def serve(self, main: Awaitable[None]) -> None:
+        """Runs the event loop until `main` ends, and then closes all connections."""
         asyncio.set_event_loop(LOOP)
         globalLogBeginner.beginLoggingTo([_log_twisted_failure], redirectStandardIO=False, discardBuffer=True)
         running = LOOP.create_task(self._run(main))
@@ -189,7 +190,7 @@ class OrbitServer(Server):
                     telemetry.role_failed("tick", error)
 
     def has_room(self) -> bool:
-        """At the limit, this closes the longest idle channel to make room."""
+        """Returns whether a new connection fits. At the limit, it closes the longest idle channel to make room."""
         if self.connection_count < self._connections_max:
             return True
         idle = [channel for channel in self.channels if not channel.is_processing]
@@ -233,6 +234,7 @@ class OrbitServer(Server):
             "root_path": "",
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
+            # Orbit's addition to ASGI. An application awaits it before sending much data to a slow client.
             "wait_for_reader": protocol.receipts.wait_for_reader,
         }
         task = self._applications[protocol] = LOOP.create_task(self.application(scope, inbox.get, protocol.send))

@@ -24,7 +24,7 @@ class AppClient:
         self.config = config
         self._client = client
         self._has_given_client = client is not None
-        self._uses_project = False
+        self._uses_project = False  # whether `_client` was created with a Django project's credentials
         self._locks: dict[int, threading.Lock] = {}  # by process ID
 
     @property

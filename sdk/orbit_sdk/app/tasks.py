@@ -110,11 +110,12 @@ class AppTask[**P, R](TaskFunction, Schedulable):
                 check_key(given_key)  # `TaskOptions` would raise ConfigError, but callers catch InvalidRequest.
             builder = self._builder(priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
             call = self._outgoing(builder, args, kwargs or {})
-            # A repeated key tolerates options that a deploy has changed, but not those that this call chose.
+            # If the idempotency key was used before, the options may differ, because a deploy can change the task's
+            # defaults. Those that this call has set itself, `overridden`, must be the same.
             chosen = {"priority": priority, "queue": queue, **options}
             overridden = [*(name for name, value in chosen.items() if value is not None), *cleared_by(options)]
             handle = send(self.app, call, Definition(self.options.aliases or (), overridden, _legacy_forms))
-        handle._restore = self._restored_result
+        handle._restore = self._restored_result  # It converts the result from JSON to the function's return type.
         return handle
 
     async def aapply_async(
@@ -204,6 +205,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
         queue: str | None = None,
         **given: Unpack[CallOptions],
     ) -> CallBuilder:
+        """Return the builder of calls with these options, which override the task's own. Tags are added instead."""
         queue = queue or self.queue
         if self.app.config.checked_priority(priority, "priority") is None:
             priority = self._default_priority(queue)
@@ -223,7 +225,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
 
 
 def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    """Build what earlier releases sent, so that repeating their call under its key is no conflict."""
+    """Return the call as earlier releases sent it, with unmarked Decimals, so that repeating it is no conflict."""
     return [replace(task, payload=unmarked(task.payload))]
 
 

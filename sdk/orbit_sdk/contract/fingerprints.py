@@ -59,7 +59,7 @@ class Fingerprint:
         return not self._is_on_server_of(stored) and set(self.keys).isdisjoint(stored.keys)
 
     def _is_on_server_of(self, stored: Self) -> bool:
-        """Release 1.5.0 stores a MySQL server without the table's creation time, so that is compared without it."""
+        """Whether a server matches. Release 1.5.0 stored no creation time for MySQL, so it is then ignored."""
         servers = self.servers
         has_times = any(_LOADED in server for server in stored.servers)
         if not has_times:
@@ -67,15 +67,20 @@ class Fingerprint:
         return any(server in stored.servers for server in servers)
 
     def added_to(self, stored: Self) -> Self:
-        """Merge this into `stored`, so that a failover today and a later key rotation do not add up to a copy."""
+        """Return `stored` with this fingerprint's servers, keys and clusters added.
+
+        The stored fingerprint must follow each change. Otherwise a failover today and a later key rotation would
+        together look like a copy.
+        """
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         merged = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
-        # New places alone cause no update, because containers can mount one SQLite file at different paths.
+        # The places are updated only together with another change. Containers can mount one SQLite file at different
+        # paths, and would otherwise keep overwriting each other's.
         return stored if merged == stored else replace(merged, places=self.places)
 
 
 def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
-    """`table` is the one that stores the fingerprint."""
+    """Return the database's current fingerprint. `table` is the one in which it is stored."""
     read = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}.get(connection.vendor, _from_settings)
     digests = [hmac.new(key, b"orbit database fingerprint", "sha256").hexdigest()[:32] for key in secret_keys]
     return replace(read(connection, table), keys=digests)
@@ -100,6 +105,7 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
     # reset of its statistics. The address alone could be `db` in every environment, but a restore resets the
     # statistics.
     servers = [f"started {started_at}", f"{_address(connection)} reaches {instance}"]
+    # The database is identified by both its ID and its name, so that one of them can change.
     places = [f"{table_id} in {database_id}", f"{table_id} in {name}"]
     return Fingerprint(places, servers, clusters=clusters)
 

@@ -1,7 +1,7 @@
 """Declares the messages that a worker sends (`orbit.worker.v1`).
 
 The SDK encodes them, the server parses them, and the published schema is derived from them. Most have a list of
-*items*, one for each attempt.
+*items*, one for each attempt. docs/reference/worker-protocol.md describes the exchanges.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ TOKEN_PATTERN: Final = "[1-9][0-9]{0,18}"  # noqa: S105 (a fencing token is no s
 
 
 def published(**keywords: Any) -> Meta:
-    """JSON Schema keywords that no check of the declaration enforces."""
+    """Add JSON Schema keywords that appear in the published schema, but that no check enforces."""
     return Meta(extra_json_schema=keywords)
 
 
@@ -87,6 +87,7 @@ class Request(Frame):
     seq: Seq
 
 
+# Names an attempt that the worker holds, whether it is reserved or running.
 class HeldItem(Message):
     attempt_id: UncheckedId
     fencing_token: Decimal
@@ -156,6 +157,7 @@ class Hello(Frame, kw_only=True):
 class Heartbeat(Request): ...
 
 
+# The worker is shutting down. It takes no more tasks, but still renews and finishes its attempts.
 class Drain(Request): ...
 
 
@@ -179,6 +181,7 @@ class ReleaseItem(HeldItem):
     unstarted: Annotated[bool, doc("The offer included `started`, but the worker has not run the task.")] = False
 
 
+# Returns offered tasks to their queues without running them.
 class Release(Request):
     items: Annotated[list[ReleaseItem], ITEMS]
 
@@ -208,8 +211,10 @@ class Log(Request):
 # -- Steps
 
 
+# How to find out whether an interrupted step took effect.
 class Reconcile(Message):
     after_ms: _WaitingTime
+    # The step's reconcile function and arguments, so that any worker can call it.
     call: Omittable[Annotated[AnyJson, size(limits.RECONCILE_CALL_BYTES_MAX)]] = None
 
 
@@ -224,6 +229,7 @@ class _StepEvent(HeldItem, tag_field="event"):
     ]
 
 
+# A step that must not run twice is about to run.
 class StepBegun(_StepEvent, tag="BEGUN"):
     reconcile: Omittable[Reconcile] = None
 
@@ -233,6 +239,7 @@ class StepDone(_StepEvent, tag="DONE"):
     wait: Omittable[WaitKind] = None
 
 
+# A step that had begun has had no effect.
 class StepUndone(_StepEvent, tag="UNDONE"): ...
 
 
@@ -285,10 +292,12 @@ class Canceled(_Outcome, tag="CANCELED"):
     error: Omittable[ErrorReport] = None
 
 
+# The attempt has ended, but the worker cannot tell whether its work took effect.
 class Unknown(_Outcome, tag="UNKNOWN"):
     error: ErrorReport
 
 
+# The attempt has no outcome, as when its process has died. This ends the lease without waiting for its expiry.
 class Lost(_Outcome, tag="LOST"):
     error: Annotated[ErrorReport, doc("The code `DRAIN_EXPIRED` marks an orderly stop.")]
 
@@ -323,6 +332,7 @@ class Finish(Request):
 Finding = Literal["DONE", "NOT_DONE", "FAILED", "UNDECIDED"]
 
 
+# Asks the server for an inquiry to answer.
 class Inquire(Request): ...
 
 
@@ -346,7 +356,7 @@ WorkerMessage = Hello | Heartbeat | Resize | Drain | Start | Renew | Step | Fini
 
 
 def _plain(value: object) -> str | int:
-    """msgspec refuses subclasses of `str` and `int`, such as Django's SafeString."""
+    """Convert a subclass of `str` or `int`, such as Django's SafeString, which msgspec refuses to encode."""
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int):

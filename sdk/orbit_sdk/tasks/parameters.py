@@ -28,6 +28,7 @@ from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.encoding.signatures import signature_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.
+# Values of one kind are interchangeable as arguments (see `_could_be_meant_for`).
 _KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str: "text"}
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -146,6 +147,7 @@ def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> Non
 
 
 def _could_be_meant_for(value: object, default: object) -> bool:
+    """Whether a caller might pass `value` for a parameter that has this default, judging by their types."""
     value_kind, default_kind = _KINDS.get(type(value)), _KINDS.get(type(default))
     if value_kind is None or default_kind is None or value_kind == default_kind:
         return True
@@ -157,10 +159,12 @@ def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:
     return _after_supplying(leading=int(takes_context), keywords=frozenset(), inner=parameters)
 
 
+# The cache has room for as many tasks as one worker can have.
 _read_cached = lru_cache(HELLO_HANDLERS_MAX)(_read)
 
 
 def _through_decorators(function: Callable[..., Any], levels_left: int) -> Parameters:
+    """Return the function's parameters, combined with those of the functions that it wraps."""
     has_wraps = hasattr(function, "__wrapped__")
     has_explicit_signature = hasattr(function, "__signature__")
     if type(function) is not FunctionType or has_explicit_signature:
@@ -198,6 +202,7 @@ def _declared(signature: Signature) -> Parameters:
 
 
 def _after_supplying(leading: int, keywords: frozenset[str], inner: Parameters) -> Parameters:
+    """Return what is left of `inner` for the caller if `leading` positional arguments and `keywords` are supplied."""
     supplied = inner.positional[:leading]
     return replace(
         inner,
@@ -238,6 +243,7 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
 
 
 def _combined(own: Parameters, inner: Parameters) -> Parameters:
+    """Return a wrapper's `own` parameters, followed by the `inner` ones that its `*args` and `**kwargs` reach."""
     own_names = {*own.positional, *own.keywords}
     # `by_name` could not tell the wrapper's parameter from the inner `*args` or `**kwargs` of the same name.
     if own_names & {inner.var_positional, inner.var_keyword}:
@@ -343,6 +349,8 @@ def _may_have_changed(file: Path) -> bool:
 
 
 class _Source:
+    """The syntax tree of a wrapper, which shows how it uses its `*args` and `**kwargs`."""
+
     def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef, *, is_doubtful: bool) -> None:
         self._is_doubtful = is_doubtful
         self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
@@ -359,7 +367,7 @@ class _Source:
         plain = [arguments for arguments in map(self.own_arguments, calls) if arguments is not None]
         are_plain = bool(calls) and len(plain) == len(calls)
         variables = [name for name in (self._args, self._kwargs) if name]
-        # A plain call uses `args` and `kwargs` once each.
+        # A plain call uses `args` and `kwargs` once each, so any further use means that the wrapper does more.
         uses = sum(_name(node) in variables for node in self._nodes)
         strings = {node.value for node in self._nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
         keywords = {node.arg for node in self._nodes if isinstance(node, ast.keyword) and node.arg}
@@ -374,7 +382,7 @@ class _Source:
         )
 
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:
-        """Return None unless the call is plain."""
+        """Return what a plain call passes besides `*args` and `**kwargs`, or None for any other call."""
         unpacked = [_name(keyword.value) for keyword in call.keywords if keyword.arg is None]
         expected = [self._kwargs] if self._kwargs else []
         if not self._passes_args(call) or unpacked != expected:
@@ -383,6 +391,7 @@ class _Source:
         return OwnArguments(leading, frozenset(keyword.arg for keyword in call.keywords if keyword.arg))
 
     def _passes_args(self, call: ast.Call) -> bool:
+        """Whether the call ends its positional arguments with the wrapper's `*args`, if any, and unpacks no others."""
         unpacked = [_name(argument.value) for argument in call.args if isinstance(argument, ast.Starred)]
         if not self._args:
             return not unpacked

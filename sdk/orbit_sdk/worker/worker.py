@@ -117,8 +117,9 @@ class Worker:
         if isinstance(self.credentials, DiscoveredCredentials):
             self.find_nodes = self.credentials.nodes.urls
             self.credentials = self.credentials.for_running_node()
+        # Called regularly by the event loop, to show a supervisor or a health check that it runs.
         self.on_beat: Callable[[Beat], None] = lambda beat: None
-        self._recycling: Recycling | None = None  # Set in a supervised process.
+        self._recycling: Recycling | None = None  # When a supervisor should replace this process; None without one.
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
@@ -219,7 +220,7 @@ class Worker:
         return await self._work(EventLog(quiet, json), signals=False)
 
     async def _work(self, log: EventLog, *, signals: bool, ready: Callable[[], None] = lambda: None) -> int:
-        """`ready` is called once `stop` has a runtime to act on."""
+        """Run the worker, and return the number of unfinished attempts. `ready` is called once `stop` can be used."""
         if is_spawned_child():
             return 0
         if self._runtime is not None:
@@ -258,7 +259,7 @@ class Worker:
                 "this program is being loaded by a child process for a handler with process=True: "
                 'start the worker under `if __name__ == "__main__":`'
             )
-        self._profile()  # Raise a ConfigError in the caller's thread.
+        self._profile()  # Any ConfigError is raised here, in the caller's thread.
         ready = threading.Event()
         self._failure, self._unfinished = None, 0
 
@@ -351,6 +352,7 @@ class Worker:
         return reserved
 
     def _profile(self) -> Profile:
+        """Describe this worker for the protocol. Raises ConfigError if its handlers cannot run."""
         if not len(self.handlers):
             raise ConfigError("a worker needs a handler: use @worker.handler(…)")
         for handler in self.handlers:
@@ -429,6 +431,7 @@ def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
 
 
 def _check_libraries() -> None:
+    """Check that Python and the libraries still have the private names that the worker uses."""
     warn(python.untested_version())
     expect(python.WORKER_NAMES)
     expect(optional.names_in_use())
@@ -443,7 +446,7 @@ class ExtensibleWorker(Worker):
     The hooks from `use_pool` to `drain_within` let the Celery integration behave like `celery worker`.
     """
 
-    adopts_queues = True  # False if the command line names the queues.
+    adopts_queues = True  # Whether it may add queues while it runs. False if the command line names the queues.
 
     def may_serve(self, queue_id: str) -> bool:
         return self.adopts_queues or queue_id in self.queue_ids

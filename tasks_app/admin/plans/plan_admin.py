@@ -164,7 +164,7 @@ class PlanAdmin(CreatingAdmin):
         return [*super().routes(), ("preview/", self.preview_view, "tasks_app_plan_preview")]
 
     def preview_view(self, request: HttpRequest) -> HttpResponse:
-        """The form fetches this as the operator types."""
+        """Renders the next run times of the schedule in the form, which fetches them as the operator types."""
         self.authorize(request, Right.EDIT_PLAN)
         plan_id = request.GET.get("plan", "")
         plan = self.get_object(request, plan_id) if is_id(plan_id) else None
@@ -185,7 +185,7 @@ class PlanAdmin(CreatingAdmin):
         tone, label = ("warning", _("Paused")) if plan.paused else ("success", _("Active"))
         if plan.deleted_at is not None:
             tone, label = "neutral", _("Deleted")
-        elif plan.removed:
+        elif plan.removed:  # Code declared the plan, and no longer does.
             tone, label = "neutral", _("Removed")
         return columns.badge(tone, label)
 
@@ -221,7 +221,7 @@ class PlanAdmin(CreatingAdmin):
             "definition": definition,
             "is_schedule_valid": schedule is not None,
             "preview": {"upcoming": upcoming},
-            "blocked": view.blocked,
+            "blocked": view.blocked,  # why the plan cannot fire, such as an unfinished earlier task
             "runs": _runs(firings[:FIRINGS_SHOWN_MAX]),
             "has_older_runs": len(firings) > FIRINGS_SHOWN_MAX,
             **({} if definition is None else _settings(definition, operator)),
@@ -229,6 +229,7 @@ class PlanAdmin(CreatingAdmin):
 
 
 def _schedule_of(definition: PlanDefinition | None) -> Schedule | None:
+    """Returns None if the definition or its schedule cannot be read."""
     try:
         return None if definition is None else definition.timing().schedule
     except BadSchedule:
@@ -255,6 +256,7 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
 
 
 def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str | None]]:
+    """Returns each firing with the state badge of its task, and the error if its submission was refused."""
     task_ids = [firing.task_id for firing in firings if firing.task_id]
     badge_columns = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
     tasks = list(Task.objects.filter(pk__in=task_ids).only(*badge_columns))

@@ -49,10 +49,12 @@ class Selection(NamedTuple):
     key: str  # the idempotency key
     waiting: dict[str, int]  # the revisions of the tasks that wait for an operator, by task ID
     automatic: dict[str, int]  # likewise for the tasks that Orbit is still asking workers about
-    left_out: int  # the tasks beyond FORM_TASKS_MAX
+    left_out: int  # how many more tasks match than the form can hold
 
 
 class _Group(NamedTuple):
+    """A line of the page: how many selected tasks have this handler, queue and open step."""
+
     handler: str
     queue: Queue
     open_step: str | None
@@ -97,7 +99,7 @@ class ResolveManyForm(forms.Form):
 
 
 class ResolveSelectionPage(OrbitModelAdmin):
-    """Its route must come before that of the other bulk actions."""
+    """Adds the page to the tasks' admin. Its route must come before that of the other bulk actions."""
 
     @admin.action(description=_("Resolve selected tasks"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
@@ -155,6 +157,7 @@ def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
 
 
 def _store(request: HttpRequest, form: ResolveManyForm) -> str:
+    """Stores the bulk operation, and returns its ID."""
     selection, entered = form.selection, form.cleaned_data
     return bulk.confirm(
         operator_of_request(request),

@@ -53,7 +53,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, Namespace, Queue, Task, TaskTag
 from tasks_app.states import LEASED, UNFINISHED, Lane, TaskState
 
-LONG_SECONDS: Final = 600
+LONG_SECONDS: Final = 600  # the "10 minutes" in the labels of `SituationFilter`
 PAYLOAD_RANGE_SECONDS: Final = 86_400
 _KEY_INDEX: Final = "task_of_fairness_key"
 
@@ -61,6 +61,7 @@ _KEY_INDEX: Final = "task_of_fairness_key"
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
         in_state = Q(queue_id__in=_queue_ids(request), state=state)
+        # With many matches, a plain scan is used, because sorting them all for each page would be slow.
         if _has_many_entries("task_in_state", in_state):
             return Q(state=state)
         return _in_index(request, "task_in_state", in_state)
@@ -122,6 +123,7 @@ def _retrying(request: HttpRequest) -> Q:
 
 
 def _overdue(request: HttpRequest) -> Q:
+    """Matches the tasks that a sweep should have changed more than `LATE_SECONDS` ago."""
     # The index begins with the application, so the query names all of them for an operator who is not restricted.
     applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
     overdue = Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
@@ -173,7 +175,7 @@ def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:
-    """The indexes that contain the state begin with the queue, so a condition on the state must name these queues."""
+    """Returns the queues of the listed namespaces. The indexes that contain the state begin with the queue."""
     namespaces = listed_namespace_ids(request)
     queues = Queue.objects.all() if namespaces is None else Queue.objects.filter(namespace_id__in=namespaces)
     return list(queues.values_list("queue_id", flat=True))
@@ -343,11 +345,11 @@ class TagFilter(NameFilter):
 
 
 class TaggedTasks:
-    """Implements `paging.Candidates` for a tag."""
+    """Supplies the IDs of a tag's tasks to the list, page by page. It implements `paging.Candidates`."""
 
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
-        # A search adds the tasks here that it has found in another way, which need not have the tag.
+        # A search can also find tasks that lack the tag. It puts their IDs here, so that `after` includes them.
         self.other_ids: Sequence[str] = ()
         # This looks up each task's own row, because with IN, the planner might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
@@ -356,6 +358,7 @@ class TaggedTasks:
     def after(
         self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
     ) -> list[str]:
+        """Returns the next `count` IDs after `cursor`, narrowed by the filters on state, handler and time."""
         beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
         id_range = _comparisons(scan_of(self._request).key_range)
         task_ids = set(self.other_ids)
@@ -374,6 +377,7 @@ class TaggedTasks:
         return sorted(task_ids, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
+        """Names the IDs in these states, to speed up a bulk action. If there are too many, it restricts nothing."""
         task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 
@@ -386,6 +390,7 @@ def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
 
 
 def _filtered_states(request: HttpRequest) -> set[TaskState]:
+    """Returns the states that a task can have if it matches the request's filters."""
     allowed = set(TaskState)
     for parameter, implied in _IMPLIED_STATES.items():
         if values := list(filter(None, request.GET.getlist(parameter))):

@@ -126,6 +126,7 @@ def _settings_of(data: FormData) -> dict[str, Any]:
 
 
 def _strict_settings(data: FormData) -> dict[str, Any]:
+    """Returns the entered settings of `_STRICT_DEFAULTS`, with the default for each that was left empty."""
     return {name: default if data.get(name) in (None, "") else data[name] for name, default in _STRICT_DEFAULTS.items()}
 
 
@@ -233,6 +234,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         css = {"all": ("orbit/queues.css",)}
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        """Adds a link to the retrying tasks and a button to pause or resume, if the user may use them."""
         retrying = "retrying_link" if request.user.has_perm("tasks_app.view_task") else "retrying"
         names = tuple(retrying if name == "retrying" else name for name in super().get_list_display(request))
         return (*names, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else names
@@ -299,6 +301,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
         principal = operator_of(target.namespace_id)
         stats = statistics.of_queue(principal, target.queue_id, states=sorted(UNFINISHED))
+        # `head_task_id` is the first ready task in claim order, not the head of a sequence.
         why = None if stats.head_task_id is None else wait_reasons.explain(stats.head_task_id)
         last_hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
         waited_ms = max(stats.oldest_waiting_ms.values(), default=None)

@@ -3,6 +3,8 @@
 The `visible_` functions include only what the calling credential may see. Payloads, results and errors need the
 permission to read, even in the response to a cancel. A task in the queue scope may have a parent or a plan outside it,
 and the IDs of such objects are left out.
+
+`write(shape, source, **given)` builds the members that `shape` declares, from `given` or else from `source`.
 """
 
 import json
@@ -37,6 +39,7 @@ from tasks_app.rules.submission_request import CONTINUE
 from tasks_app.states import Action, Policy, StepState, TaskState
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
+# The members of a wait reason's `detail` that list task IDs.
 _LISTS_OF_TASKS = ("holders", "unknown_children")
 
 
@@ -55,6 +58,7 @@ def task_summary(task: TaskView, policy: Policy) -> Document:
 
 def _computed(task: TaskView, policy: Policy) -> Document:
     return {
+        # Under AGED, the priority 0 is left out.
         "priority": task.priority if task.priority or policy == Policy.STRICT else None,
         "max_attempts": task.retry.max_attempts,
         "retry": msgspec.to_builtins(task.retry.as_member()),
@@ -77,7 +81,10 @@ def receipt_document(receipt: Receipt) -> Document:
 
 
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
-    """Includes a count per status, because a 200 does not mean that all items succeeded."""
+    """Returns the result of each item, which its entry of `names` identifies under the key `member`.
+
+    It includes a count per status, because a 200 does not mean that all items succeeded.
+    """
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
         item: Document = {"index": index, member: name, "status": result.verdict.value}
@@ -158,6 +165,7 @@ def firing_document(firing: PlanFiring) -> Document:
 
 
 def statistics_document(stats: QueueStatistics, head: Waiting | None) -> Document:
+    """`head` is the reason why the queue's next task is waiting."""
     next_at = None if stats.next_start_at is None else format_rfc3339(stats.next_start_at)
     budget = {"left": stats.starts_left, "next_at": next_at}
     return {
@@ -178,7 +186,10 @@ def statistics_document(stats: QueueStatistics, head: Waiting | None) -> Documen
 def visible_task(
     principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False
 ) -> Document:
-    """A hidden payload is null, because the schema requires that member."""
+    """Returns the task's document. A sensitive payload needs `reveal`.
+
+    A hidden payload is null rather than left out, because the schema requires that member.
+    """
     (view,) = visible_tasks(principal, [view])
     if view.is_sensitive and not reveal:
         view = replace(view, payload=None)
@@ -189,7 +200,7 @@ def visible_task(
 
 
 def visible_tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
-    """A replay's link needs no check, because its original is in the same queue."""
+    """Removes the parents and plans that are outside the scope. A replay's original is always in its own queue."""
     if principal.queue_scope is None:
         return views
     parents = _tasks_in_scope(principal, {view.parent_task_id for view in views if view.parent_task_id})
@@ -271,6 +282,7 @@ def visible_plans(
 
 
 def _with_readable_definition(principal: Principal, document: Document, raw: str) -> Document:
+    """Removes the payload from the plan's definition, `raw`, unless the caller may read plans."""
     if principal.may(Action.PLANS_READ):
         return document
     members = parse_document(raw).members()
@@ -281,7 +293,7 @@ def _with_readable_definition(principal: Principal, document: Document, raw: str
 
 
 def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]:
-    """A pruned task has no queue, so it is outside any limited scope."""
+    """Returns those of the tasks that are in the scope. A pruned one has no queue, so it is outside a limited one."""
     if principal.queue_scope is None:
         return set(task_ids)
     queues = with_ids(Task, task_ids).values_list("task_id", "queue_id")

@@ -102,6 +102,7 @@ class PlanRefresh(Message):
     version: int
     options: Omittable[PlanOptions] = None  # type: ignore[valid-type]  # If it is omitted, the plan stays as it is.
 
+    # Converts it to the domain's form, which has the JSON text of each option.
     def answer(self) -> following.Refresh:
         options = msgspec.to_builtins(self.options)
         texts = options and {name: msgspec.json.encode(options[name]).decode() for name in sorted(options)}
@@ -114,7 +115,7 @@ class PlanSyncRequest(Message):
     plans: Annotated[list[DeclaredPlan], count(0, syncing.PLANS_MAX)]
     # The program's tasks, for the plans that follow them.
     tasks: Annotated[tuple[SyncedTask, ...], count(0, syncing.TASKS_MAX)] = ()
-    # It changes with the options in the code. The newest worker that sends it gets `to_refresh`.
+    # A digest of the tasks' options in the code. Of the workers that send one, the newest gets `to_refresh`.
     options_digest: Omittable[str] = None
     refreshes: Annotated[tuple[PlanRefresh, ...], count(0, following.REFRESHES_MAX)] = ()
     stopping: bool = False  # True in the last request of a worker, which changes no plan
@@ -225,7 +226,8 @@ class PlansSync(Endpoint):
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        # The domain checks the values, because a bad refresh must not fail the sync of the other plans.
+        # This checks only the structure, and the domain checks the values. One bad refresh must not fail the sync of
+        # the other plans.
         body = read_structure(self.document, PlanSyncRequest)
         nodes = self.document.members()["plans"].elements()
         declared = [
@@ -290,7 +292,7 @@ class PlanVersions(Endpoint):
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        self.body(PlanVersionRequest)
+        self.body(PlanVersionRequest)  # This only validates the body.
         definition = _definition(self.principal, self.document)
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
         return self.respond({"version": documents.visible_plan_version(self.principal, version)}, status=201)
@@ -403,7 +405,7 @@ class PlanTrigger(TaskEndpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()
-        self.body(Empty)
+        self.body(Empty)  # This only validates the body.
         traceparent = self.context.traceparent
         accepted = firing.trigger(self.principal, plan_id, key=key, actor=self.actor, traceparent=traceparent)
         return self.accepted(accepted.receipt, accepted.task)

@@ -83,7 +83,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     dialect = PostgreSQLDialect()
     sends_batches = not drivers.IS_PSYCOPG2  # whether each statement of a packet gives a result of its own
     has_result_sets = not drivers.IS_PSYCOPG2
-    session_attributes = ("_used_at", "_session_settings")
+    session_attributes = ("_used_at", "_session_settings")  # These go to the pool with the connection.
     _session_settings: session.Settings | None = None  # what the session already has; None behind a pooler
     _lock_wait = ROW_LOCK_SECONDS
     # The call with which the current transaction has taken an advisory lock. Repeating it waits for that to end.
@@ -130,7 +130,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     def _configure_session(self) -> None:
         info = self.connection.info
         statement = session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)
-        is_direct = self._send(statement)
+        is_direct = self._send(statement)  # It returns a row only on a direct connection.
         if is_direct:
             self._session_settings = session.USUAL
 
@@ -161,6 +161,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
+        """Limits how long the block's statements wait for a row lock."""
         self._lock_wait = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         try:
             yield
@@ -187,6 +188,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self.settings_dict["OPTIONS"] = default
 
     def preamble(self, *, is_standalone_read: bool) -> list[str]:
+        """Returns the statements to send before the next one. Inside an open transaction there are none."""
         if drivers.transaction_status(self.connection) != drivers.IDLE:
             return []
         options = self.settings_dict["OPTIONS"]
@@ -196,7 +198,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             return []
         settings = session.local_settings(needed, self._session_settings, self.connection.info.server_version)
         if self.autocommit:
-            return [session.STANDALONE, settings]
+            return [session.STANDALONE, settings]  # STANDALONE sets the isolation level without BEGIN.
+        # Nothing competes for this random lock. It lets `transaction_end_sql` wait for the transaction's end.
         self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"
         return [session.BEGIN, f"{settings}, {self._transaction_lock}"]
 
@@ -237,6 +240,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self._send(statement)
 
     def _send(self, statement: str) -> int:
+        """Runs a statement without a preamble, and returns its row count."""
         with self.wrap_database_errors, self.round_trip(commits=statement == "COMMIT"):
             with self.connection.cursor() as cursor:
                 cursor.execute(statement)
@@ -288,7 +292,7 @@ class CursorWrapper:
         preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
         with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
             self.cursor.execute("; ".join([*preamble, query]), args)
-        for _ in preamble:
+        for _ in preamble:  # Skip the preamble's results.
             self.nextset()
 
     def executemany(self, query: str, rows: Iterable[Parameters]) -> None:
@@ -296,7 +300,7 @@ class CursorWrapper:
             self._execute(query, args)
 
     def nextset(self) -> bool | None:
-        """psycopg2 keeps only a packet's last result."""
+        """Moves to the packet's next result. psycopg2 keeps only the last one, so there is nothing to skip."""
         return None if IS_PSYCOPG2 else self.cursor.nextset()
 
     def fetchall(self) -> list[tuple[Any, ...]]:
@@ -313,6 +317,7 @@ class CursorWrapper:
 
 @contextmanager
 def limit_wait(connection: Connection, seconds: float) -> Iterator[None]:
+    """Has the watchdog shut down the connection's socket if the block takes longer than `seconds`."""
     request = Request(lambda: _descriptor_of(connection), seconds)
     _watchdog.watch(request)
     try:
@@ -337,7 +342,10 @@ _watchdog: Final = Watchdog("orbit-database-watchdog", seconds=2.0, report=_warn
 
 
 class PostgreSQLChannel(Channel):
-    """A listener's `application_name` shows its incarnation to other nodes, and names the channel of its echo."""
+    """Sends and receives the notifications between nodes.
+
+    A listener's `application_name` shows its incarnation to other nodes, and names the channel of its echo.
+    """
 
     def __init__(self, connection: DatabaseWrapper) -> None:
         self._connection = connection
@@ -365,6 +373,7 @@ class PostgreSQLChannel(Channel):
                 connection.close()  # Otherwise the pool would lend a session that listens.
 
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
+        """Sends the echo if every running node listens, and returns the number of listeners, or else 0."""
         # The query notifies once per listener, so that its row count is their number. Only one echo arrives, because
         # PostgreSQL merges a transaction's equal notifications.
         sql = (

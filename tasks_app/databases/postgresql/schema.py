@@ -63,6 +63,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
     ) -> str | None:
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
+        # This moves the column in `FIRST_COLUMNS`, if any, to the front of the index.
         ordered = sorted(fields, key=lambda field: field.column != schema_indexes.FIRST_COLUMNS.get(name))
         clause: str | None = super()._unique_sql(model, ordered, name, **options)  # type: ignore[misc]
         return clause

@@ -146,6 +146,7 @@ def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | N
 
 
 def _incident_problem(incident: Incident, times: Collection[int], *, resolving: int = 0) -> Problem:
+    """`resolving` is the number of further tasks in the incident that an inquiry may still resolve."""
     facts = {
         "cause": _CAUSES[incident.cause],
         "handler": _listed(Counter(task.handler for task in incident.tasks)),
@@ -166,7 +167,7 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
 
 
 def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
-    """Whether a recently lost worker still has running tasks, which will join the incident."""
+    """Whether a worker that was lost within two lease periods still has running tasks, which will join the incident."""
     if incident.cause is not Cause.WORKER_LOST or incident.last_at + 2 * lease_us < database_now_us():
         return False
     queue_ids = list(Queue.objects.filter(namespace_id=incident.namespace_id).values_list("pk", flat=True))
@@ -178,7 +179,10 @@ def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
 
 
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
-    """Halted sequences are a problem of their own, so that a recent alert about others does not delay them."""
+    """Returns one problem for the halted sequences, and one for the other dead letters.
+
+    They are separate so that a recent alert about dead letters does not delay one about a halt.
+    """
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
     halted = halts.of_namespace(namespace_id, queue_scope)
@@ -188,7 +192,7 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
-    """Omits the sequences' keys, which are made from tasks' arguments."""
+    """Returns at most one problem. It omits the sequences' keys, which are made from tasks' arguments."""
     heads = list(halted.values_list(halts.of_head("handler__handler"), "halted_at"))
     if not heads:
         return []
@@ -241,7 +245,8 @@ def stalled_queues(namespace_id: str) -> list[Problem]:
                 "longest wait": f"{seconds // 60:.0f} min {int(seconds % 60)} s",
                 "tasks": f"{queue.unfinished} unfinished, {queue.running} running",
             }
-            # One forgotten task without a worker must not hide that another handler has lost its workers.
+            # With this reason, the key includes the handlers. Otherwise one forgotten task without a worker would keep
+            # the problem open, and no alert would be sent when another handler loses its workers.
             key = " ".join([queue.pk, reason, *(names if reason == _NO_HANDLER else ())])
             # Only a newer time causes another alert, so a constant one reports a stall once, however long it lasts.
             times = [from_datetime(queue.created_at)]
@@ -250,6 +255,7 @@ def stalled_queues(namespace_id: str) -> list[Problem]:
 
 
 def _longest_waits() -> dict[str, float]:
+    """Returns the longest wait in seconds of each queue with starving tasks. The sort makes that one come last."""
     observed = observation.latest()
     starving = sorted(observed.starving if observed else (), key=lambda backlog: backlog.oldest_seconds)
     return {backlog.queue_id: backlog.oldest_seconds for backlog in starving}

@@ -1,7 +1,7 @@
 """Cancels one locked task, or asks the worker that runs it to stop.
 
-The work of an UNKNOWN task may have been done, so its cancel is only recorded. It ends the task if the task would
-otherwise run again.
+The work of an UNKNOWN task may have been done, so its cancel is only recorded. The cancel takes effect later, if the
+task is about to run again.
 """
 
 from typing import Any, Final
@@ -17,6 +17,7 @@ CANCELABLE: Final = UNFINISHED
 
 
 def require_cancelable(row: TaskRow, revision: int | None) -> None:
+    """Raises unless the task can be canceled at `revision`. Repeating a cancel is no error."""
     if row.replayed_as is not None and revision is not None:
         require_revision(row, revision)  # The cancel would pass on to a replay that the caller may not have seen.
     if row.state is TaskState.CANCELED or was_requested(row):
@@ -34,6 +35,10 @@ def was_requested(row: TaskRow) -> bool:
 def add_cancel(
     ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, request_data: dict[str, Any] | None = None
 ) -> None:
+    """Cancels the task at the ledger's next flush, or records the request if it is RUNNING or UNKNOWN.
+
+    `request_data` is added to the event CANCEL_REQUESTED.
+    """
     revision = row.revision  # The ledger raises the row's revision, and the audit entry needs the earlier one.
     data = {"reason": reason} if reason else None
     requested = {"cancel_requested_at": ledger.tx.now_us}

@@ -63,13 +63,14 @@ class KeyChanges:
         return not has_new_work and all(change.only_frees_slots for change in changes)
 
     def of(self, queue_id: str, key: str) -> KeyChange:
-        """Marks the key as changed, even if nothing is added to the result."""
+        """Returns the key's change, for the caller to add to. The call alone marks the key as changed."""
         return self.queues[queue_id].keys[key]
 
     def for_queue(self, queue_id: str) -> dict[str, KeyChange]:
         return dict(self.queues[queue_id].keys) if queue_id in self.queues else {}
 
     def running_change(self, queue_id: str, key: str) -> int:
+        """Returns the change in the key's slots that the task rows do not show yet."""
         is_changed = queue_id in self.queues and key in self.queues[queue_id].keys
         return self.of(queue_id, key).unwritten_slots if is_changed else 0
 
@@ -86,16 +87,16 @@ class KeyChanges:
                 self.note_claimable(task.queue_id, task.fairness_key, group)
 
     def note_read(self, queue_id: str, read: RoundRobin) -> None:
-        """Keeps a claim's copy of the round robin.
+        """Keeps the round robin that a claim has read, so that `note_claim` can advance it.
 
-        Known keys keep their positions, because the rows do not show this transaction's earlier claims.
+        Keys that were read before keep their positions, because the rows do not show this transaction's earlier claims.
         """
         known = self._round_robins.setdefault(queue_id, read)
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         round_robin = self._round_robins.get(queue_id)
-        # Without a copy, the clock is worked out at the write.
+        # If no claim has read the round robin, the clock is computed when the changes are written.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
         self.queues[queue_id].turns.append(served)
         if key is not None:

@@ -49,7 +49,7 @@ class ProcessParts:
         return parts
 
     def note_written(self, queue_ids: Collection[str]) -> None:
-        """The periodic job opens parts only in queues whose counts have changed."""
+        """Records that the queues' counts have changed. The periodic job opens parts only in such queues."""
         with self._lock:
             self._written.update(queue_ids)
 
@@ -63,7 +63,7 @@ this_process = ProcessParts()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
-    """The update matches no row if the part is closed."""
+    """Returns the update that adds to a part's counts. It matches no row if the part is closed."""
     sql = (
         "UPDATE orbit_count_part SET unfinished = unfinished + %s, running = running + %s"
         " WHERE queue_id = %s AND writer = %s"
@@ -72,13 +72,14 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
 
 
 def eligible_queues(tx: Tx) -> QuerySet[Queue]:
-    """Returns the queues that should have parts. A lone server needs none."""
+    """Returns the queues that should have parts: those without limits, if another server competes for their rows."""
     servers = _recently_seen_servers(tx).exclude(state=NodeState.STOPPED)
     has_other_server = Exists(servers.exclude(incarnation=this_process.incarnation))
     return Queue.objects.filter(_IS_UNLIMITED, has_other_server)
 
 
 def has_abandoned_part(tx: Tx) -> Exists:
+    """Returns the condition that a queue has a part of a server without a recent heartbeat."""
     parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer=_SHARED_WRITER)
     return Exists(parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation")))
 
@@ -102,7 +103,7 @@ def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def refresh_own_parts(queue_ids: Collection[str]) -> None:
-    """Corrects `this_process`. Unlike `open_own_parts`, it adds parts only to queues that have some."""
+    """Corrects what `this_process` knows. Unlike `open_own_parts`, it adds parts only to queues that have some."""
     _forget_own_parts(queue_ids)
     run_idempotent_transaction(lambda tx: _add_own_parts(tx, with_parts(lock_queues(tx, queue_ids))))
 
@@ -126,7 +127,10 @@ def _forget_own_parts(queue_ids: Collection[str]) -> None:
 
 
 def fold(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Skips locked queues and parts, and waits for no lock once it has locked a part."""
+    """Moves the parts' counts into the queues' rows.
+
+    It skips locked queues and parts, and waits for no lock once it has locked a part.
+    """
     queues = with_parts(lock_queues(tx, queue_ids, skip_locked=True))
     if not queues:
         return
@@ -146,7 +150,7 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def close(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Unlike `fold`, this waits for the transactions that have written the parts."""
+    """Folds and deletes the parts. Unlike `fold`, it waits for the transactions that have written them."""
     queues = with_parts(lock_queues(tx, queue_ids))
     if not queues:
         return
@@ -163,7 +167,7 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def close_application(tx: Tx, application_id: str) -> None:
-    """Also locks the application, so that no part can be opened."""
+    """Closes the parts of all its queues, and locks the application so that no part can be opened."""
     queues = Queue.objects.filter(application_id=application_id).values_list("pk", flat=True)
     close(tx, list(queues))
     list(Application.objects.select_for_update().filter(pk=application_id).values_list("pk"))

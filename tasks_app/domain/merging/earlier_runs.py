@@ -21,7 +21,7 @@ from tasks_app.states import LEASED, WAITING, TaskState
 
 
 def must_wait(ledger: Ledger, tasks: Sequence[TaskRow]) -> set[str]:
-    """The tasks must be locked."""
+    """Returns the IDs of those locked tasks that must not start yet."""
     followers = [task for task in tasks if task.follows_id is not None and not task.attempts]
     unique = [task for task in tasks if task.unique_key is not None]
     users = overlaps.users_of_keys([task.task_id for task in unique])
@@ -54,6 +54,7 @@ class _Others:
         self.unfinished.update(lock(tx, unfinished_ids, skip_locked=True).items())
         self._running = unfinished_ids - self.unfinished.keys()  # Another transaction may be starting these.
         self._running.update(row.task_id for row in self.unfinished.values() if row.state in LEASED)
+        # A task may also still act after its lease has ended, or while an inquiry about it is open.
         self._running |= late_attempts.may_still_act(task_ids)
 
     def may_be_running(self, task_id: str | None) -> bool:

@@ -1,6 +1,7 @@
 """Handles the cases in which two unfinished tasks have the same unique key.
 
-The loan lets claims keep the two from running at once (`earlier_runs.py`). A borrower is one of these:
+The key's row can name only the newest task, so the loan records the other. A claim reads both rows, and keeps the two
+tasks from running at once (`earlier_runs.py`). A borrower is one of these:
 
 - An older task that was UNKNOWN or stopping when a call took its key.
 - The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
@@ -39,6 +40,7 @@ class KeyUsers(NamedTuple):
 
 
 def users_of_keys(task_ids: Collection[str]) -> dict[str, KeyUsers]:
+    """Returns the users of each task's unique key, by task ID. Tasks without one are left out."""
     if not task_ids:
         return {}
     scopes = with_ids(Task, task_ids).values_list("pk", "queue_id", "handler__handler", "unique_key")
@@ -54,7 +56,8 @@ def try_to_borrow(tx: Tx, seen: KeyUsers, task_id: str) -> None:
     `seen` is what the caller read without a lock. Keys precede tasks in the lock order, so this does not wait for the
     key.
     """
-    if seen.newest_id is None:  # Retention has deleted the row, and only a row can be locked.
+    if seen.newest_id is None:
+        # Retention has deleted the key's row. An empty one is inserted, so that there is a row to lock.
         tx.execute(*tx.dialect.insert_ignore(insert_statement("orbit_unique_key", ["key_id"], [[seen.key_id]])))
     is_locked = bool(with_ids(UniqueKey, [seen.key_id]).select_for_update(skip_locked=True).values_list("pk"))
     if is_locked and users_of_keys([task_id])[task_id].borrower_id == seen.borrower_id:
@@ -88,6 +91,7 @@ def postponements(tx: Tx, tasks: Iterable[TaskRow]) -> dict[str, int]:
 
 
 def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:
+    """Returns those of the tasks that have the same unique key as a stopping task."""
     if not task_ids:
         return set()
     select = (

@@ -40,7 +40,7 @@ OPTIONS: Final = (
     *("resource_key", "fairness_key", "unique_key", "tags", *_SEQUENCE_OPTIONS),
 )
 REFRESHES_MAX: Final = 100  # in one sync; the next one continues
-_CHARACTERS_MAX: Final = 1_000_000
+_CHARACTERS_MAX: Final = 1_000_000  # `to_refresh` stops once its definitions are this long in total
 _NAMES_PER_READ: Final = 1_000
 
 
@@ -49,7 +49,7 @@ def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[Declar
     changed = {}
     for name, past in history.items():
         is_former_name = past.handler != name
-        has_former_queues = len(past.queues) > 1
+        has_former_queues = len(past.queues) > 1  # The first is the current queue.
         if is_former_name or has_former_queues:
             changed[name] = past
     if not changed:
@@ -82,7 +82,7 @@ def _outdated(
             queue_ids[queue]: current_queue_id for queue in past.queues if queue in queue_ids and current_queue_id
         }
         candidates = active.filter(name__startswith=f"{name}:")
-        # This spares every later sync from parsing the plans that need no move.
+        # If only the queue has changed, plans in the new one are skipped, so that later syncs need not parse them.
         if past.handler == name:
             candidates = candidates.exclude(text__contains=f'"queue_id":"{current_queue_id}"')
         for plan_id, plan_name, text in candidates.order_by("name").values_list("plan_id", "name", "text"):
@@ -98,7 +98,7 @@ def _outdated(
 
 
 def _usable_queue_ids(caller: Principal) -> dict[str, str]:
-    """Both names and IDs are keys, because a task may declare either."""
+    """Returns the IDs of the queues in the caller's scope, by name and by ID, because a task may declare either."""
     queue_ids = {}
     for queue_name, queue_id in queues_by_name(caller.namespace_id).items():
         if caller.in_scope(queue_id):
@@ -107,7 +107,7 @@ def _usable_queue_ids(caller: Principal) -> dict[str, str]:
 
 
 def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, definition: PlanDefinition) -> str:
-    """Returns the name that the plan has afterwards.
+    """Gives the plan its new name and definition, and returns the name that it has afterwards.
 
     If another plan of the same task has the new name, this plan is merged into it and deleted. If a plan of another
     task has it, or it is too long, this plan keeps its old name.
@@ -132,6 +132,7 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
 
 
 def _replaceable_definition(caller: Principal, plan: Plan, definition: PlanDefinition) -> PlanDefinition | None:
+    """Returns the plan's active definition if `definition` may replace it, and otherwise None."""
     active = plans.active_definition(plan)
     is_declared_in_code = plan.source is not None and not plan.removed
     if active is None or is_declared_in_code:
@@ -152,7 +153,7 @@ class Outdated(NamedTuple):
     plan_id: str
     name: str
     version: int
-    task: str
+    task: str  # the JSON text of the definition's task
 
 
 class Refresh(NamedTuple):
@@ -185,7 +186,10 @@ def refresh(
 def _apply(
     tx: Tx, caller: Principal, actor: Actor, plan: Plan, before: PlanDefinition, options: Mapping[str, str]
 ) -> bool:
-    """Returns whether the definition changed. May set `plan.own_options`, which the caller saves."""
+    """Stores the options that are not the plan's own, and returns whether the definition changed.
+
+    At the first refresh it may set `plan.own_options`, which the caller saves.
+    """
     stored = task_members(before)
     differing = [
         name for name in OPTIONS if json.loads(stored.get(name, "null")) != json.loads(options.get(name, "null"))
@@ -210,6 +214,7 @@ def _apply(
 
 
 def to_refresh(caller: Principal, worker_id: str, handlers: Collection[str], *, after: str) -> list[Outdated]:
+    """Returns the next plans of these handlers that the worker has not refreshed, in name order from `after`."""
     # The answer reveals the plans' payloads. That is allowed for a worker, which gets them with each run anyway.
     if not (caller.may(Action.PLANS_READ) or caller.may(Action.WORKERS_CONSUME)):
         return []

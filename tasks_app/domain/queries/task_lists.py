@@ -68,8 +68,9 @@ def matching_ids(
 
 
 def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditions | None:
+    """Returns the filter's conditions within the caller's scope, or None if no task can match."""
     if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)
+        queues.get(principal, wanted.queue_id)  # This raises for an unknown queue, or one outside the scope.
     return conditions_of(principal, wanted)
 
 
@@ -153,6 +154,7 @@ def find_ids(
     limit: int,
     after: str | None,
 ) -> tuple[list[str], str | None]:
+    """Returns up to `limit` matching IDs, and the `after` of the next page, or None at the end."""
     if wanted.tag is None:
         scan = _scan_of_tasks(conditions)
     else:
@@ -190,8 +192,8 @@ class _TagIndex:
 @dataclass(frozen=True, slots=True)
 class _Scan:
     index: _TaskIndex | _TagIndex
-    served_by_index: list[Query]
-    checked_per_row: list[Query]
+    served_by_index: list[Query]  # the conditions that select the range of `index`
+    checked_per_row: list[Query]  # the remaining conditions
     alternative: IndexRange | None  # a range of another index, which is read instead if it has few tasks
 
 
@@ -215,7 +217,7 @@ class _Search:
     masks_ids: bool  # whether the scan passes tasks whose IDs the caller must not learn
 
     def run(self, after: str | None, *, count: int) -> tuple[list[str], str | None]:
-        """If the time runs out, it also returns the ID at which it stopped."""
+        """Returns up to `count` IDs, and the ID at which the scan stopped if its time ran out."""
         deadline = time.monotonic() + LIST_SECONDS_MAX
         alternative = self.scan.alternative
         task_ids: list[str] = []
@@ -255,6 +257,7 @@ class _Search:
         return [(f"{self.scan.index.id_column} {self.order.up_to} %s", [task_id])]
 
     def _end_of_chunk(self, unscanned: list[Query], chunk_rows: int) -> str | None:
+        """Returns the ID up to which the next chunk reaches, or None if it needs no bound."""
         if not self.scan.checked_per_row:  # Every row matches, so the query's LIMIT is enough of a bound.
             return None
         last_ids = self._ids(self.scan.index, unscanned, count=1, offset=chunk_rows - 1)

@@ -55,7 +55,8 @@ class _Load(NamedTuple):
 def page(
     principal: Principal, queue_id: str, *, limit: int, after: str | None, only: str | None = None
 ) -> tuple[list[KeyReport], str | None]:
-    queues.get(principal, queue_id)
+    """Returns the keys after `after`, and the next page's `after`. `only` limits the list to that one key."""
+    queues.get(principal, queue_id)  # This raises for an unknown queue, or one outside the scope.
     if only is not None:
         report = get(queue_id, only)
         has_tasks = report.ready or report.running
@@ -91,11 +92,11 @@ class _Ranking:
     valid_until: float
 
 
-_long_queues: dict[tuple[str, int], _Ranking] = {}
+_long_queues: dict[tuple[str, int], _Ranking] = {}  # the cache of `busiest`, by its queue ID and `count`
 
 
 def busiest(queue: Queue, count: int) -> Busiest:
-    """This counts every ready and running task, so the counts of a long queue are cached."""
+    """Returns the `count` keys with the highest load. It reads every task, so a long queue's ranking is cached."""
     is_long = queue.unfinished > statistics.LONG_QUEUE
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()
     if ranking is None or not is_long or now >= ranking.valid_until:

@@ -42,6 +42,7 @@ class Retention:
         self._lease = Lease(lease_seconds)
 
     def step(self) -> bool:
+        """Runs one batch and pauses. Returns False if the round has ended, or another process has the lease."""
         batches = self._current_round or self._new_round()
         self._current_round = None  # If the batch raises, the next step begins a new round.
         batch = next(batches, None)
@@ -66,6 +67,7 @@ class Retention:
 
 
 def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator[Batch]:
+    """Runs the kind's batches of this round, skipping the rows that `progress` shows to have been read."""
     match kind.scan:
         case Scan.FROM_START:
             yield from run(kind, dry_run=dry_run)
@@ -89,6 +91,7 @@ def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> It
     has_passed_waiting_rows = start_after != revisit_after
     for batch in run(replace(kind, start_after=start_after), cutoff=cutoff, dry_run=dry_run):
         has_passed_waiting_rows = has_passed_waiting_rows or batch.needs_revisit
+        # After the last batch, `batch.continue_after` is None, and the position is derived from the cutoff.
         if not has_passed_waiting_rows:
             progress.revisit_after[kind.name] = batch.continue_after or _first_id_at(cutoff)
         progress.continue_after[kind.name] = batch.continue_after or _first_id_at(cutoff - OVERLAP_US)
@@ -120,13 +123,14 @@ class Progress:
         self.revisit_at = database_now_us() + REVISIT_US
 
     def mark_scanned(self, kind_name: str) -> None:
+        """Records that a ONCE_PER_REVISIT kind has run. The next revisit clears `continue_after`, and so this mark."""
         self.continue_after[kind_name] = ""
 
     def was_scanned(self, kind_name: str) -> bool:
         return kind_name in self.continue_after
 
     def _is_outdated(self) -> bool:
-        """`revisit_at` is too far ahead if the clock was set back."""
+        """Whether the settings have changed, or the clock was set back, which leaves `revisit_at` too far ahead."""
         return self.periods != _configured_periods() or self.revisit_at > database_now_us() + REVISIT_US
 
 
@@ -146,7 +150,7 @@ def _to_json(progress: Progress) -> str:
 
 
 def _configured_periods() -> dict[str, int | None]:
-    """The explicit settings suffice to detect a change, because the others derive from them."""
+    """Returns the periods that are set explicitly. The others derive from them, so these show every change."""
     return {name: getattr(settings.ORBIT, name) for name in settings.ORBIT.given if name.startswith("retain_")}
 
 
@@ -160,7 +164,7 @@ class Lease:
         self._renewed_at = 0.0
 
     def take(self, *, from_others: bool = False) -> Progress | None:
-        """Returns None if another process keeps the lease."""
+        """Returns the stored progress, or None if another process holds the lease. `from_others` takes it anyway."""
         blank = RetentionProgress(pk=_ONLY_ROW_ID, holder=self._holder, held_until=to_datetime(0), data="{}")
         lease = RowLease(blank, "held_until", "holder")
         now_us = database_now_us()

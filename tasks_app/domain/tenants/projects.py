@@ -54,7 +54,9 @@ def set_up_project(
     actor: Actor,
     outbox: ProjectOutbox | None = None,
 ) -> None:
-    """`tokens[0]` is the token of the current secret key, and the rest are those of the fallback keys.
+    """Creates the application, the namespace and a credential for each token, unless they exist.
+
+    `tokens[0]` is the token of the current secret key, and the rest are those of the fallback keys.
 
     Raises FailedPrecondition if the namespace has another policy or outbox, or if the current key's credential was
     revoked or rotated.
@@ -79,6 +81,7 @@ def set_up_project(
 def objections_to_project(
     application: str, namespace: str, policy: str, tokens: Sequence[str], outbox: ProjectOutbox | None
 ) -> list[str]:
+    """Returns a message for each reason why the project must not use the namespace."""
     objections = []
     if outbox is not None and (objection := objection_to_outbox(application, namespace, outbox, tokens)):
         objections.append(objection)
@@ -152,6 +155,7 @@ class ProjectOutbox:
 
 
 def objection_to_outbox(application: str, namespace: str, outbox: ProjectOutbox, tokens: Sequence[str] = ()) -> str:
+    """Returns a message if the namespace belongs to another outbox, and otherwise an empty string."""
     row = Namespace.objects.filter(application__name=application, name=namespace).first()
     if row is not None and _belongs_to_another(row, outbox, tokens):
         return (
@@ -175,6 +179,8 @@ def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[
 
 
 def release_namespace(application: str, namespace: str, *, actor: Actor) -> bool:
+    """Unties the namespace from its outbox. Returns False if it does not exist."""
+
     def run(tx: Tx) -> bool:
         row = Namespace.objects.filter(application__name=application, name=namespace).first()
         if row is None:

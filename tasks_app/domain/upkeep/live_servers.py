@@ -15,7 +15,10 @@ POLL_SECONDS: Final = 0.5
 
 
 def live_servers(report: Callable[[str], object]) -> list[str]:
-    """A killed server has not recorded its stop, so this waits until a heartbeat comes or all are overdue."""
+    """Returns the names of the running servers.
+
+    A killed server has not recorded its stop, so this waits until a new heartbeat comes or all are overdue.
+    """
     if Node._meta.db_table not in connection.introspection.table_names():
         return []
     first = latest = _recent_heartbeats()

@@ -30,16 +30,16 @@ from tasks_app.observability import telemetry
 INTERVAL_SECONDS: Final = 15
 PAUSE_RATIO: Final = 20
 LEASE_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
-QUEUES_MAX: Final = 1000
+QUEUES_MAX: Final = 1000  # how many queues an observation inspects
 QUEUES_NAMED: Final = 100
 APPLICATIONS_NAMED: Final = 100
 ROWS_MAX: Final = 2_000_000
-STARVING_LOGGED: Final = 20
-NAMES_KEPT: Final = 5
-DRIFT_QUEUES: Final = 20
+STARVING_LOGGED: Final = 20  # how many backlogs are logged when they begin or cease to starve
+NAMES_KEPT: Final = 5  # how many names a `StoredSummary` has
+DRIFT_QUEUES: Final = 20  # how many queues each observation checks for a drift
 DRIFT_ROWS: Final = 10_000  # longer queues are compared by `orbit_check` alone
 OTHER: Final = "other"
-_ROW: Final = 1
+_ROW: Final = 1  # the primary key of the table's only row
 
 LATE: Final = "late_applications"  # the applications whose time-based changes are overdue
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
@@ -86,24 +86,22 @@ class StoredSummary:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """Other releases read it as JSON, so do not rename its fields, including nested ones.
-
-    `needs` are the kinds of things that need an operator's attention.
-    """
+    """Other releases read it as JSON, so do not rename its fields, including nested ones."""
 
     taken_at: int
-    seconds: float
+    seconds: float  # how long the observation took
     queues: tuple[QueueLoad, ...]
+    # The backlogs of the named queues and of `OTHER`; unrelated to the column `tier`.
     tiers: tuple[PriorityBacklog, ...]
     starving: tuple[PriorityBacklog, ...]
     applications: tuple[ApplicationLoad, ...]
-    needs: tuple[StoredSummary, ...]
+    needs: tuple[StoredSummary, ...]  # for each of `ATTENTION_KINDS`, what needs an operator's attention
     drifts: tuple[Drift, ...]
     drift_after: str  # the last queue that was compared
     left_out: int  # queues with unfinished tasks that were not inspected, because of `QUEUES_MAX`
     cut: int  # waiting tasks that were not counted, because of `ROWS_MAX`
     check_at: int | None  # the last full run of `orbit_check`
-    check_faults: int | None  # those left unrepaired
+    check_faults: int | None  # the faults that this run left unrepaired
     application_drifts: tuple[Drift, ...] = ()
 
 
@@ -217,6 +215,7 @@ def _observe(before: Observation) -> Observation:
 
 
 def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
+    """Returns the queues to inspect, longest first, and the IDs of those that are named."""
     existing = Queue.objects.filter(deleted_at=None)
     named = attention.loads_of(_round_robin(existing)[: min(QUEUES_NAMED, QUEUES_MAX)])
     named_ids = {load.queue_id for load in named}
@@ -243,6 +242,7 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 
 
 def _backlogs(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[PriorityBacklog], dict[str, int]]:
+    """Returns the backlogs, and by queue ID how many tasks `ROWS_MAX` has left uncounted."""
     rows_left = ROWS_MAX
     all_backlogs: list[PriorityBacklog] = []
     uncounted: dict[str, int] = {}
@@ -261,6 +261,7 @@ def _backlogs(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[PriorityBacklog
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
+    """Adds the numbers of delayed and retrying tasks to each queue."""
     rows_left = ROWS_MAX
     shortest_first = []
     for queue in reversed(queues):
@@ -273,7 +274,7 @@ def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
 
 
 def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
-    """A queue that is itself named `OTHER` goes into the sum too, because a metric series must be unique."""
+    """Sums the unnamed queues. One that is really called `OTHER` is included, because series must be unique."""
     named, rest = [], []
     for queue in queues:
         is_called_other = queue.application == queue.namespace == queue.queue == OTHER

@@ -53,10 +53,10 @@ class TaskMethods(BlockingBase):
             document,
             verify,
             bytes_max=limits.BATCH_BODY_BYTES_MAX,
-            envelope_levels=limits.BATCH_ENVELOPE_LEVELS,  # A batch nests each payload more deeply.
+            envelope_levels=limits.BATCH_ENVELOPE_LEVELS,  # Extra depth allowed for the batch's JSON.
             item_traceparents=traces,
         )
-        # These headers say when the items were written to an outbox.
+        # `batch_headers` adds the times at which the items were written to an outbox.
         request = replace(call.request, headers={**call.request.headers, **batch_headers(items)})
         return self.call(replace(call, request=request))
 

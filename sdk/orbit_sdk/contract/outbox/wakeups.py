@@ -16,7 +16,7 @@ IS_SUPPORTED = sys.platform == "linux"
 # A relay without a backlog lets this much time pass between two rounds, so that a stream of entries forms batches.
 BATCHING_SECONDS = 0.02
 STOP_CHECK_SECONDS = 0.1
-DATAGRAMS_PER_WAKE_UP = 1024  # more than a socket queues by default
+DATAGRAMS_PER_WAKE_UP = 1024  # the most that `clear` discards; more than a socket queues by default
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 _DEFAULT_PORTS = ("3306", "5432")
 
@@ -49,7 +49,7 @@ class Listener:
         return self._socket is not None
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
-        """Return whether a wake-up has arrived."""
+        """Wait up to `seconds` for a wake-up, and return whether one has arrived."""
         self.listen()
         if self._socket is None:
             stopping.wait(seconds)

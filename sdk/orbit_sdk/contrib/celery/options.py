@@ -29,7 +29,7 @@ _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 
 
 def options_of(task: Task) -> TaskOptions:
-    """An annotation changes only the options that it names. Raises ConfigError."""
+    """Return the task's options. An annotation changes only those that it names. Raises ConfigError."""
     try:
         options = TaskOptions(**_merged(task))
         options.check_for(task.run, takes_context=False)
@@ -41,7 +41,7 @@ def options_of(task: Task) -> TaskOptions:
 
 
 def submission_options(task: Task) -> TaskOptions:
-    """Add a safe retry policy if Celery would run the task again after a crash."""
+    """Return the options, with a safe retry policy if Celery would run the task again after a crash."""
     options = options_of(task)
     may_repeat = task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _SAFE_TO_REPEAT
     if may_repeat and options.retry is None and options.reconcile is None:

@@ -1,7 +1,8 @@
 """Defines Orbit's tables in the project's database.
 
 The outbox stores submissions and commands. The other tables are the workers' bookkeeping. In help texts, *the business*
-is the project's code, and `attempts` counts a relay's requests, not runs of the task.
+is the project's code, and `attempts` counts a relay's requests, not runs of the task. To *publish* is to submit a child
+task.
 """
 
 from datetime import datetime
@@ -74,7 +75,8 @@ class OutboxEntry(models.Model):
     canceled_at: models.Field[datetime | None, datetime | None] = models.DateTimeField(
         null=True, blank=True, help_text="when it was canceled, if it was unsent then"
     )
-    # A bulk insert assigns IDs in lock order. This keeps the order of its debounced calls, of which the last one runs.
+    # A bulk insert assigns IDs in lock order, not in the order of the calls. Of debounced calls the last one must run,
+    # so this column records their order. NULL means that the ID gives the order.
     position: models.BigIntegerField[int | None, int | None] = models.BigIntegerField(
         null=True, blank=True, help_text="its order among calls; NULL for the ID"
     )
@@ -122,7 +124,7 @@ class OutboxEntry(models.Model):
     @property
     def has_ended_canceled(self) -> bool:
         """Whether it was canceled or superseded, and Orbit has no task for it and will get none."""
-        # After CANCEL_REFUSED, Orbit may have the task from another relay.
+        # CANCEL_REFUSED means that Orbit did not permit the tombstone, so it may have the task from another relay.
         was_canceled = self.canceled_at is not None and self.error_code != CANCEL_REFUSED
         return self.state == OutboxState.REFUSED and (was_canceled or self.superseded_by is not None)
 
@@ -167,6 +169,7 @@ class OutboxCommand(models.Model):
         REFUSED = "REFUSED", "Refused"
         DEFERRED = "DEFERRED", "Deferred"  # An erasure waits for its task's end.
 
+    # The task's reference, which is also the ID of Django's result. For SCHEDULE, it is derived from the plan's name.
     reference: Text = models.CharField(max_length=32, db_index=True, help_text="the ID of the result")
     # Not a foreign key, because a command can outlive its entry.
     entry_id: models.BigIntegerField[int | None, int | None] = models.BigIntegerField(
@@ -186,7 +189,8 @@ class OutboxCommand(models.Model):
     error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
     error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
     created_at: Timestamp = models.DateTimeField(help_text="when it was requested")
-    # Unrelated to DEFERRED. Orbit has put this command off until the other commands of its transaction are sent.
+    # Unrelated to the state DEFERRED. Orbit has asked for this cancel to be sent after the others of its transaction,
+    # because ending its task could start a task that is about to be canceled too.
     is_deferred: models.BooleanField[bool, bool] = models.BooleanField(
         default=False, db_default=False, help_text="it follows the rest of its transaction"
     )
@@ -214,7 +218,9 @@ class OutboxCommand(models.Model):
 class FeedPosition(models.Model):
     """The time from which a task's refused and canceled entries cause `on_failure` (`worker/failures.py`)."""
 
-    # An ISO 8601 time; the names predate 2.0. The primary key is a digest of the destination and the handler.
+    # There is one row for each task function with `on_failure`, and its primary key is a digest of the destination and
+    # the handler. `cursor` is an ISO 8601 time. The names are those of the feed cursors that releases before 2.0 kept
+    # here.
     cursor: Text = models.TextField()
 
     objects: models.Manager[FeedPosition] = models.Manager()

@@ -24,9 +24,9 @@ class UnknownTasks:
         self._store = store
 
     def page(self, query: Mapping[str, str]) -> Json:
-        # The cursor is a task's ID, because the caller may resolve earlier pages.
         self._store.run_maintenance()
         tasks = list(self._store.tasks.values())
+        # The cursor is a task's ID. An offset would skip tasks if the caller has resolved those of earlier pages.
         if "cursor" in query:
             tasks = tasks[tasks.index(self._store.task(query["cursor"])) + 1 :]
         if "tag" in query:
@@ -70,8 +70,8 @@ class UnknownTasks:
 
 
 def _document(task: TaskRow) -> Json:
-    # There is only one worker, so all lost attempts are one incident.
     attempt, handler = task.history[-1], task.document["handler"]
+    # There is only one worker, so all lost attempts are one incident. Reported ones have one for each handler.
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)
     return {
         "task_id": task.task_id,
@@ -103,7 +103,7 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
 
 
 def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    check_name(document.get("error_code", "-"), "error_code")
+    check_name(document.get("error_code", "-"), "error_code")  # "-" stands in for an omitted code, and is valid.
     if "queue_id" in document:
         store.queue(document["queue_id"])  # This raises for an unknown queue.
     now = store.now()
@@ -130,5 +130,6 @@ def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) ->
 
 
 def _is_retrying(task: TaskRow) -> bool:
+    """Whether a task that has run waits for a retry, as opposed to a wait in its own code."""
     # A snooze counts as a retry. So does a wait with an error, as for the retries of Celery and of a step.
     return task.wait is None or task.is_snoozed or "error" in task.history[-1]

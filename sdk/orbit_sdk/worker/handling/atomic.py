@@ -84,7 +84,11 @@ def run_atomic_task(
     *,
     may_repeat: Callable[[], bool] = lambda: True,
 ) -> object:
-    """After an outage, the task runs again only if `may_repeat()`, because a rollback undoes only its writes."""
+    """Run the task in a transaction, or return the result that an earlier attempt has committed.
+
+    If an outage interrupts `function`, the task is postponed only if `may_repeat()`, and otherwise fails. A rollback
+    undoes the task's writes, but not its other effects.
+    """
     has_begun = False
 
     def call() -> str:
@@ -117,6 +121,7 @@ def find_completion(database: bool | str, ctx: Parent, payload: object) -> Done 
 def atomic_step(
     ctx: Parent, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
+    """Wrap a step's function so that it commits once. `store` converts its result to the form that is recorded."""
     work = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name)
     records = require_records()
     if once:
@@ -143,7 +148,11 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
-    """The task may catch the step's exception and continue, so earlier attempts are first barred from committing."""
+    """Return an atomic step's committed result.
+
+    The task may catch the function's exception, and continue as if the step had no effect. So earlier attempts, which
+    may still be running, are first barred from committing. If one has committed, its result is used.
+    """
     try:
         return records.run(work, function)
     except RecordUnavailable, ChildrenDelayed:
@@ -159,6 +168,7 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
 
 
 def postponed(ctx: Caller, reason: object) -> Suspended:
+    """Return the exception that postpones the task. The pause grows by a second with each attempt."""
     until = format_instant(_postpone(ctx, reason))
     counts_as_due = ctx.attempt <= DUE_ATTEMPTS_MAX
     return Suspended({"until": until}, is_postponed=counts_as_due)
@@ -178,13 +188,15 @@ def _encoded(result: object) -> str:
 
 
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
-    # Orbit would check the step limits only after the commit.
+    # The limits on steps are checked here, because Orbit would check them only after the commit.
     text = _encoded(marked(result))
     require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text
 
 
 class Publication(NamedTuple):
+    """A child that atomic work has submitted with `ctx.publish()`, and its idempotency key."""
+
     key: str
     child: SubmitTask
 
@@ -199,10 +211,10 @@ class ChildrenDelayed(Exception):
 
 
 def submit_children(parent: Parent, publications: Iterable[Publication]) -> None:
-    """Raises ChildrenDelayed, or Unknown if Orbit refuses a child.
+    """Submit the children of committed work. Raises ChildrenDelayed, or Unknown if Orbit refuses a child.
 
-    Failing the task would say that the work has had no effect, and a success would drop the child. Each inquiry about
-    an UNKNOWN task submits the child again.
+    A refusal makes the task UNKNOWN, because failing it would say that the work has had no effect, and a success would
+    drop the child. Each inquiry about the task then submits the child again.
     """
     for key, child in publications:
         try:
@@ -227,6 +239,7 @@ def _submit(parent: Parent, key: str, child: SubmitTask) -> None:
 
 
 def _without_parent(parent: Parent, child: SubmitTask) -> SubmitTask:
+    """Return the child as an independent task, with the values that it would have inherited from its parent."""
     fairness_key = child.fairness_key
     if fairness_key is None:
         with suppress(PermissionDenied):  # Offers lack the key, and a worker need not have `tasks:read`.

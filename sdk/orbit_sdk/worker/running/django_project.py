@@ -17,7 +17,7 @@ def close_before_fork() -> None:
 
 
 def close_pools() -> None:
-    """The next query opens a new pool."""
+    """Close Django's connection pools. The next query opens a new one."""
     connections = import_module("django.db").connections
     for alias, database in connections.settings.items():
         if database["OPTIONS"].get("pool") and (close := getattr(connections[alias], "close_pool", None)):

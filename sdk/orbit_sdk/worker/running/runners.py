@@ -59,6 +59,7 @@ class ProcessPools:
         return [pid for pool in self for pid in pool.pids()]
 
     def prepare(self) -> list[Future[Any]]:
+        """Start the template and the children that are kept ready, and return the futures of their starts."""
         return [self._template.prepare(), *(child for pool in self for child in pool.fill())]
 
     def stop(self) -> None:
@@ -68,7 +69,10 @@ class ProcessPools:
 
 
 class Runners:
-    """Calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread."""
+    """Runs attempts, and calls `on_outcome` when an outcome is known and `on_end` after the cleanup, in any thread.
+
+    The last argument of `on_outcome` says whether Django signal receivers have yet to run.
+    """
 
     def __init__(
         self,
@@ -98,9 +102,9 @@ class Runners:
             self._on_end(attempt, Report("FAILED", code="THREAD_NOT_STARTED", message=message))
 
     def withdraw(self, attempt: Attempt) -> None:
+        """Return a coroutine's task to its queue if it has not begun. Call it while the coroutines' loop is blocked."""
         if self.coroutines.withdraw(attempt.attempt_id):
-            # This coroutine has not begun, because its loop is blocked. A wait that is already over queues the task
-            # again without using a retry.
+            # A wait that is already over queues the task again without using a retry.
             until = format_instant(OfferedTask(attempt.task).available_at)
             self._on_end(attempt, Report("WAITING", wait=encode_text({"until": until})))
 
@@ -168,6 +172,7 @@ class ThreadPool:
         self._assign(job)
 
     def replace_stuck(self) -> None:
+        """Start a thread in place of one whose handler is stuck."""
         self._usable -= 1
         self._start_thread()
 
@@ -223,7 +228,7 @@ class CoroutineLoop:
         self._probed_at: float | None = None
 
     def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
-        """`coroutine` must not raise. Raises RuntimeError if the loop cannot start."""
+        """Schedule `coroutine`, which must not raise. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
             loop.set_default_executor(TrackingExecutor())
@@ -233,6 +238,7 @@ class CoroutineLoop:
         self._loop.call_soon_threadsafe(self._start, key)
 
     def withdraw(self, key: str) -> bool:
+        """Discard the coroutine unless it has begun, and return whether it was discarded."""
         coroutine = self._waiting.pop(key, None)
         if coroutine is None:
             return False
@@ -281,6 +287,6 @@ class CoroutineLoop:
     def _cancel(self, key: str) -> None:
         task = self._tasks.get(key)
         if task is not None:
-            # This runs after the asyncio task has begun. If it were cancelled earlier, it would never report an
+            # `call_soon` lets the asyncio task begin first. If it were cancelled before that, it would never report an
             # outcome.
             task.get_loop().call_soon(task.cancel)

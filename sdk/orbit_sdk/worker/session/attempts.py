@@ -48,14 +48,14 @@ class Attempt:
     expires_at: float = math.inf  # The deadline of its task.
 
     progress: tuple[int, str | None] | None = None  # Not sent yet.
-    had_progress: bool = False
+    had_progress: bool = False  # An attempt's first progress is sent at once, and later progress periodically.
     # The `finish` waits until the last progress is acknowledged, because the server rejects later progress.
     finish_awaits_progress: bool = False
     steps: Sequence[Mapping[str, Any]] = ()  # Of earlier attempts.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: LogBuffer | None = None  # Not sent yet.
     report: Report | None = None
-    report_rejected: bool = False
+    report_rejected: bool = False  # The server has refused a report, which was replaced with a failure.
     successor: Attempt | None = None
 
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
@@ -80,6 +80,7 @@ class Attempt:
         """Whether the server keeps the task RUNNING while its handler outlasts its time limit.
 
         Otherwise the task would expire although it may still succeed, or another with its key would start beside it.
+        The offer has `exclusive` if the task has a resource, unique or debounce key.
         """
         ends_by_expiring = self.expires_at < self.hard_deadline
         return ends_by_expiring or "exclusive" in self.task or "sequence_key" in self.task
@@ -91,6 +92,7 @@ class Attempt:
 
     @property
     def task_ids(self) -> dict[str, Any]:
+        """The fields that identify the task in a log event."""
         return {"task_id": self.task.get("task_id"), **result_id_field(self.task.get("payload"))}
 
     def fail_pending_steps(self) -> None:
@@ -100,7 +102,7 @@ class Attempt:
 
 
 class StepReport:
-    """`committed` is resolved once Orbit has committed the report.
+    """An event of a step, to be sent to Orbit. The future `committed` is resolved once Orbit has stored it.
 
     `event` is one of these:
 

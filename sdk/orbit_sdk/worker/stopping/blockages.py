@@ -71,6 +71,7 @@ class BlockageMonitor:
         # One outage of another service can leave a stuck handler in every slot, which must not stop the worker.
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")
+        # A *hopeless* handler runs long after its time limit, while the server keeps its task RUNNING for it.
         hopeless = stuck_handlers.find_hopeless(now)
         # The worker can still run other tasks, so a long task is not interrupted for this restart.
         if hopeless is not None and not self._shutdown.would_interrupt_long_task(now):

@@ -1,6 +1,7 @@
 """The names and formats of records. The server reads them too.
 
-A name that contains a step's name uses a digest of it, so that its length is fixed.
+An argument `scope` is the step inside which a wait or a gather is called, or None outside steps. A name that contains a
+step's name uses a digest of it, so that its length is fixed.
 """
 
 import re
@@ -23,7 +24,7 @@ from orbit_sdk.worker.workflows.publishing import ChildOutcome
 WaitKind = Literal["SLEEP", "SIGNAL"]  # what a recorded deadline belongs to; Orbit stores it beside the record
 
 LAST_TRY: Final = "last"  # The value recorded for a step's failed try if the step is not tried again.
-# Before 2.0, deadlines ended in -00:00 or -00:01.
+# A deadline is in UTC and ends in Z. Those that releases before 2.0 have recorded end in -00:00 or -00:01.
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
 _PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
 _GATHER_NAME: Final = re.compile(r"gather (?P<number>\d+)(?P<children> of \w{16})?(?P<scope>| in step \w{16})")
@@ -71,11 +72,12 @@ def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[s
 
 
 def encode_timeout(scope: str | None) -> dict[str, str] | None:
-    """Record that a wait for signals has timed out. `scope` is the enclosing step, if any."""
+    """Return the value of the record which says that a wait for signals has timed out."""
     return None if scope is None else {"timed_out_in": scope}
 
 
 def is_timeout_in_other_step(value: object, scope: str | None) -> bool:
+    """Whether the value records the timeout of a wait inside a step other than `scope`."""
     return _has_members(value, "timed_out_in") and value != encode_timeout(scope)
 
 
@@ -104,11 +106,15 @@ def is_wait_record(value: object) -> bool:
 
 
 def is_gather_without_fingerprint(value: object) -> bool:
+    """Whether the value is a gather as release 1.0.0 recorded it."""
     return is_gather(value) and " " not in value["parent"]
 
 
 def needs_result_marker(result: object) -> bool:
-    """Whether a step's result looks like the record of a wait, so that a second record must mark it as a result."""
+    """Whether a later attempt could take this result of a step for a deadline or a gather.
+
+    A second record, named by `result_marker_name`, then marks it as a result.
+    """
     return _has_members(result, "until") or is_gather(result)
 
 
@@ -138,11 +144,12 @@ def gather_name(number: int, scope: str | None = None) -> str:
 
 
 def branch_gather_name(number: int, children: str, scope: str | None) -> str:
-    """`children` is their digest."""
+    """Name a gather in a branch. `children` is the digest of its children."""
     return f"gather {number} of {children}{_in_scope(scope)}"
 
 
 def number_of_gather(name: str, scope: str | None) -> int | None:
+    """Return the number of a name that `gather_name` has made with this scope, and None for any other name."""
     match = _GATHER_NAME.fullmatch(name)
     return int(match["number"]) if match and not match["children"] and match["scope"] == _in_scope(scope) else None
 
@@ -158,11 +165,13 @@ def _in_scope(scope: str | None) -> str:
 
 
 def outcomes_name(gather: str) -> str:
+    """Name a gather's second record, which has the outcomes of its children."""
     return f"{gather}:ended"
 
 
 def branch_child_name(key: str) -> str:
-    # A replay shares only the end of the child's idempotency key with its original.
+    """Name the record of a child that a branch has submitted with the idempotency key `key`."""
+    # In a replay, the key differs before its last colon, so only the rest identifies the child.
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 
 
@@ -191,8 +200,8 @@ def _has_members(value: object, *members: str) -> TypeGuard[dict[str, Any]]:
 class Fingerprint:
     """Shows whether a resumed task asks for the children that an earlier attempt submitted."""
 
-    ordered: str
-    unordered: str
+    ordered: str  # a digest of the children in their order
+    unordered: str  # a digest that ignores their order
 
     @classmethod
     def of(cls, children: Sequence[SubmitTask]) -> Self:
@@ -211,7 +220,7 @@ class Fingerprint:
 def positions(children: Sequence[SubmitTask], submitted: Sequence[Task], *, strict: bool) -> list[int] | None:
     """Return for each child the position of an equal submitted task, or None if one has no match.
 
-    Without `strict`, the other children get the remaining tasks in order, provided that the handlers agree.
+    Without `strict`, the children without an equal task get the remaining ones in order, if the handlers agree.
     """
     unassigned: dict[str, deque[int]] = defaultdict(deque)
     for position, task in enumerate(submitted):
@@ -235,6 +244,7 @@ def digest(texts: Iterable[str]) -> str:
 
 
 def content_of(task: SubmitTask | Task) -> str:
+    """Return a text that is the same for equal children."""
     # The round trip through JSON gives a new payload the form of a stored one.
     payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
     return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"

@@ -15,7 +15,7 @@ from tasks_app.domain.core.claims import index_bookmarks
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest
 from tasks_app.states import Lane
 
-DIRECT_SEEKS_MAX = 4
+DIRECT_SEEKS_MAX = 4  # Up to this many seeks are read without first finding out which have tasks.
 _ORDER = "tier, dispatch_at, available_at, task_id"
 
 T = TypeVar("T")
@@ -36,6 +36,8 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
+        # This first moves the bookmarks back to cover the tasks that hints have announced. A seek without a bookmark
+        # has no tasks.
         bookmarks.place_announced(tx, queue_ids)
         return [seek for seek in seeks if bookmarks.of(*seek)]
     seek_count = len(queue_ids) * len(lanes) * len(refs)
@@ -96,7 +98,8 @@ def rows_query(
 ) -> Query:
     """Selects at least the first `wanted` rows of each queue, and `tried` extra rows for tried tasks and spares.
 
-    `keyless` selects only tasks without a fairness key.
+    `urgent_left` is how many urgent tasks the claim may still take. `keyless` selects only tasks without a fairness
+    key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
@@ -118,8 +121,8 @@ def rows_query(
     for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
-        # Merging in the database saves sending each seek's extra rows. On SQLite, claims never compete and read no
-        # spares.
+        # With many seeks, the database merges their rows, which saves sending the extra rows of each. That is needless
+        # on SQLite, where claims never compete and so read no spares.
         is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
         if is_merged:
             sql = f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}"
@@ -161,7 +164,10 @@ def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
 
 
 def run_together[T](tx: Tx, reads: Sequence[Read[T]]) -> list[T]:
-    """Returns the results in the order in which the reads end. Each must yield at least once."""
+    """Runs the reads in shared round trips, and returns their results in the order in which they end.
+
+    Each read must yield at least once.
+    """
     results: list[T] = []
     waiting = [(read, next(read)) for read in reads]
     while waiting:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 
 def origin_of(task_id: str, stored: str | None) -> str:
+    """Returns a task's origin. A task that was stored without one is identified by its id."""
     return stored or f"{task_id}:0"
 
 

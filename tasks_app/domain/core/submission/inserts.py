@@ -47,7 +47,10 @@ class _Rows(NamedTuple):
 
 
 def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
-    """Inserts the tasks, and cancels the debounced ones that they replace."""
+    """Inserts the tasks, and cancels the debounced ones that they replace.
+
+    With `claim`, the same transaction may reserve the tasks for a waiting worker.
+    """
     all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
     ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
     principal = snapshot.principal
@@ -82,7 +85,7 @@ def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask],
     for task in added.values():
         ledger.add(task)
     if snapshot.merges.debounce_groups.replaced or any(map(_may_move_on_arrival, new_tasks)):
-        tx.script(inserts)  # The ledger can move only tasks that exist.
+        tx.script(inserts)  # The ledger can change the state only of tasks that exist.
         _move_on_arrival(ledger, snapshot, new_tasks, added)
     else:
         for statement in inserts:
@@ -91,6 +94,7 @@ def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask],
 
 
 def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
+    """Returns the row that reading the inserted task would give."""
     stored = {"steps": Steps.NONE.value, **columns}
     return from_columns([stored.get(field.name) for field in fields(TaskRow)])
 
@@ -103,7 +107,10 @@ def _may_move_on_arrival(new: NewTask) -> bool:
 def _move_on_arrival(
     ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], inserted: Mapping[str, TaskRow]
 ) -> None:
-    """One flush counts both a replaced debounced task and its successor, so the new one fits a full queue."""
+    """Changes the state of inserted tasks that are replaced, canceled, expired, or UNKNOWN after a restore.
+
+    One flush counts both a replaced debounced task and its successor, so the new one fits a full queue.
+    """
     snapshot.merges.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
         if new.canceled_by is not None:
@@ -151,7 +158,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
     ]
     if tags:
         statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
-    # A periodic job erases a sensitive payload once nothing needs it.
+    # From `due_at` on, a periodic job checks the task, and erases its sensitive payload once nothing needs it.
     erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
     if erasures:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
@@ -159,6 +166,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
 
 
 def _notify(principal: Principal, new_tasks: Sequence[NewTask], refs: Refs, claimed: set[str]) -> None:
+    """Publishes the hints for the committed tasks, notifies other servers, and counts the tasks for statistics."""
     hints = []
     for new in new_tasks:
         if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
@@ -238,12 +246,13 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str,
         "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
         "attempts": 0,
         "losses": 0,
-        "fencing_token": submission.restored_at,  # A recovery's time is above every token from before it.
+        "fencing_token": submission.restored_at,  # 0, or the time of a recovery, which is above all earlier tokens.
         "restored_at": submission.restored_at or None,
         "yields": 0,
         "yieldable": True,
+        # ON_REQUEST is stored as NEVER with a flag. `retries.mode_of` recombines the two.
         "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
-        "retry_on_request": is_on_request or None,  # `retries.mode_of` recombines the two.
+        "retry_on_request": is_on_request or None,
         "max_attempts": retry.max_attempts,
         "multiplier": retry.multiplier,
         "initial_backoff_ms": retry.initial_backoff_ms,
@@ -269,6 +278,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> dict[str,
 
 
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
+    """Returns the value that identifies the task's work across replays and restores (see `records/origins.py`)."""
     submission, task, _ = new
     parent = snapshot.parents.get(task.parent_task_id or "")
     if parent is None:

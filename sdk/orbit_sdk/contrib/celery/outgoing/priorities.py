@@ -28,7 +28,7 @@ _UNCLEAR = (
 
 
 def orbit_level(app: Celery, priority: int | str) -> int:
-    """Convert `priority`, which is 0 if the call has none. Raises ConfigError."""
+    """Return Orbit's priority for Celery's `priority`, which is 0 if the call has none. Raises ConfigError."""
     try:
         level = max(0, min(int(priority), AGED_PRIORITY_MAX))
     except TypeError, ValueError:
@@ -64,7 +64,7 @@ def priority_order(app: Celery) -> str | None:
 
 
 def _has_priority_queues(app: Celery) -> bool:
-    """RabbitMQ ignores priorities unless a queue has a maximum."""
+    """Whether a queue has a maximum priority, without which RabbitMQ ignores priorities."""
     if app.conf.task_queue_max_priority:
         return True
     queues = configured_queues(app) if app.conf.task_queues else ()
@@ -72,6 +72,7 @@ def _has_priority_queues(app: Celery) -> bool:
 
 
 def check_order(app: Celery) -> None:
+    """Raise ConfigError if the order is unclear although a setting, task, route or schedule has a priority."""
     if priority_order(app) is not None:
         return
     try:
@@ -88,7 +89,7 @@ def check_order(app: Celery) -> None:
         raise ConfigError(_UNCLEAR)
 
 
-@cache
+@cache  # Each warning is logged once.
 def _warn_about_aging() -> None:
     _log.warning(
         "Under the policy AGED, a priority level counts as only 30 seconds of waiting, so an urgent task stays behind "

@@ -36,8 +36,8 @@ _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
 # when the canvas was sent (`Delivery.origin_at`).
 KEEP_SECONDS = 3 * 3600
-# From this many cancels on, the synchronizer reads their messages from the outbox instead of asking Orbit. For fewer,
-# that read, which has no index, is slower.
+# From this many cancels on, the synchronizer reads their messages from the outbox instead of asking Orbit. That read
+# has no index, so for fewer cancels it is slower than asking.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the synchronizer leaves a batch of unsent tasks to the relay
 
@@ -61,7 +61,8 @@ def _revoke_part(app: Celery, celery_ids: Collection[str], signal: int, alias: s
     )
     unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
     _cancel(unfinished, "revoked")
-    # A canceled call that has joined a task may leave it running, so no ending would alert the synchronizer.
+    # Canceling a call that has joined a task may leave that task running. No ending would then alert the synchronizer,
+    # so it is told to check these deliveries now. `is_urgent` tells it that a change is likely.
     may_have_joined = with_these_ids.filter(state=DeliveryState.WAITING, message__isnull=False).values_list(
         "pk", flat=True
     )
@@ -77,7 +78,8 @@ def _record(digests: Collection[str], signal: int) -> None:
     """Insert or renew a `Revocation` for each ID's or stamp's digest. A `signal` of 0 keeps a recent signal."""
     now, features = time.time(), connections[entries.database()].features
     tenant = tenants.current_scope().tenant
-    # A tenant's row gets its own key, and keeps the digest as its `subject`.
+    # This maps each row's primary key to its `subject`. Without a tenant, the key is the digest, and there is no
+    # subject. With one, the key includes the tenant, and the digest becomes the subject.
     subjects: dict[str, str | None] = dict.fromkeys(digests)
     if tenant is not None:
         subjects = {reference_of(kombu_json.dumps(["tenant", tenant, digest])): digest for digest in digests}
@@ -137,7 +139,8 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 
 
 def purge(queue: str) -> int:
-    # Purge the tasks in the order in which workers take them.
+    """Cancel the queue's waiting tasks, and return their number."""
+    # This is the order in which workers take them.
     waiting = tenants.visible(deliveries.waiting()).filter(queue=queue).order_by("starts_at")
     due_by = math.inf
     # With a broker, a running worker fetches the tasks with an ETA early, so a purge does not reach them. To match
@@ -159,7 +162,10 @@ def purge(queue: str) -> int:
 
 
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
-    """The delivery of a joined call stays WAITING while the shared task runs, and a purge must not cancel that task."""
+    """Return the references of the deliveries that have joined a task which has started.
+
+    Such a delivery stays WAITING while the shared task runs, and a purge must not cancel that task.
+    """
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
     entry_by_reference = controls.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in entry_by_reference.items()}
@@ -169,6 +175,7 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
+    """Write a cancel to the outbox for each delivery."""
     payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=True)
     for batch in batched(unfinished, CANCELS_MAX, strict=False):  # Any number of calls can share an ID.
         found = controls.find_entries([delivery.reference for delivery in batch])

@@ -39,8 +39,8 @@ from orbit_sdk.worker.running.system.template import Template
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
-WATCH_SECONDS = 0.2
-TEMPLATE_SECONDS = 1.0
+WATCH_SECONDS = 0.2  # the shortest pause of `_send_signals`
+TEMPLATE_SECONDS = 1.0  # how often `_watch_template` checks that the template is alive
 PAUSE_SECONDS_MAX = 60.0  # the longest pause of `_send_signals`, so that the job does not seem to hang
 
 
@@ -82,7 +82,7 @@ class Controller(CeleryWorker):
 
     @property
     def has_children(self) -> bool:
-        """Under `celery worker`, this depends on `--pool`."""
+        """Whether tasks run in child processes. Under `celery worker`, this depends on `--pool`."""
         return True
 
     def install_platform_tweaks(self, worker: object) -> None:
@@ -132,7 +132,7 @@ class Controller(CeleryWorker):
         """Inside `running`, surround the run of Orbit's worker: give it children, and list it for `ping()`."""
         if self.has_children:
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
-        self.presence = Presence(self.app, worker, client)
+        self.presence = Presence(self.app, worker, client)  # It lists this worker for `ping()`.
         draining = threading.Event()
         worker.while_draining(draining.set)
         jobs = (self.presence.run, partial(self._send_signals, worker, draining), self._watch_template)
@@ -152,7 +152,7 @@ class Controller(CeleryWorker):
         return worker.concurrency
 
     def _pool_options(self, size: int) -> PoolOptions:
-        """Without a template, each child loads the project."""
+        """Return how to start and run the children. Without a template, each is spawned and loads the project."""
         if self._template is None:
             set_up = partial(loading.set_up_spawned, this_worker(), self.app_path, self.app.conf.include)
         else:
@@ -208,7 +208,7 @@ class Controller(CeleryWorker):
 
 
 def _limit(setting: int | str | None) -> int | None:
-    """A setting from the environment is a string."""
+    """Return the limit, or None if there is none. A setting from the environment is a string."""
     return int(setting or 0) or None
 
 
@@ -235,7 +235,7 @@ class ManagedController(Controller):
                 _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
-        """Children start on demand if each must load the project, or if no Celery task is expected."""
+        """Return 0, so that children start on demand, if each must load the project or no Celery task is expected."""
         served = {worker.credentials.queue_name(queue_id) for queue_id in worker.queue_ids}
         # Unless the command line names its queues, a worker adopts further ones, which may have Celery tasks.
         expects_tasks = worker.adopts_queues or not served.isdisjoint(declared_queues(self.app))

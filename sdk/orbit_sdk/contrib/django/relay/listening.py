@@ -64,6 +64,7 @@ class Announcements(Listener):
 
     def are_reliable(self) -> bool:
         """Whether every new entry can be expected to be announced."""
+        # Notifications are trusted only after one has arrived, and a round has found new work.
         has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
         has_missed_recently = time.monotonic() < self._missed_at + DISTRUST_SECONDS
         return has_heard and self._has_found_work and not has_missed_recently
@@ -154,6 +155,7 @@ class Announcements(Listener):
             return True
         if payloads:
             received_at = self._subscription.received_at
+            # A sender with many commits announces a longer silence, with the payload STREAM.
             silence = notifications.STREAM_SECONDS if STREAM in payloads else notifications.LONE_SECONDS
             self._silence_ends_at = max(self._silence_ends_at, received_at + silence)
             was_overtaken_by_poll = received_at < self._missed_at + OVERTAKEN_SECONDS
@@ -196,9 +198,9 @@ class Pacer:
         self._is_shared = is_shared
         self._is_announced = is_announced
         self._began_at = 0.0
-        self._follows_work = False
-        self._was_woken = True
-        self._was_idle = False
+        self._follows_work = False  # whether the previous round sent something
+        self._was_woken = True  # whether a wake-up has arrived for the current round
+        self._was_idle = False  # whether the previous round achieved nothing
         self._has_unannounced_work = False  # whether a poll has ever found work for which no wake-up came
 
     def begin_round(self) -> None:

@@ -44,7 +44,7 @@ def development_credentials() -> Path:
 
 
 def shared_outbox_marker() -> Path:
-    """The file exists once a deployment's server is known to use the outbox."""
+    """Return the path of the file which records that a deployed server uses the same outbox as this machine."""
     return development_folder() / "shared-outbox"
 
 
@@ -72,10 +72,11 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 
 
 def needs_development_node(options: Mapping[str, Any]) -> bool:
-    """This ignores DEBUG, because `manage.py orbit` checks that itself before it starts the server.
+    """Whether the development server must be started. `manage.py orbit` checks DEBUG itself.
 
-    A shell that is set up for the `orbit` command names only the credentials file. `manage.py orbit` gives its own
-    worker a URL too, so that the worker does not start a second server.
+    ORBIT_CREDENTIALS_FILE can name that server in two cases. A shell that is set up for the `orbit` command sets only
+    that variable, and the server is needed. `manage.py orbit` also sets the URL for its own worker, which must not
+    start a second server.
     """
     if not is_configured(options):
         return True
@@ -113,7 +114,7 @@ def configured_credentials(node: NodeOptions) -> Credentials:
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """With NODE, the credentials name a server that is running now. Raises ConnectionLost if there is none."""
+    """Return the backend's credentials. With NODE, they name a running server, or ConnectionLost is raised."""
     node = node_options(options)
     if node is not None:
         return node.credentials(node_urls(node)[0])

@@ -32,6 +32,7 @@ class Published:
 
 @contextmanager
 def deferring_children(parent: Parent, connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Make `ctx.publish()` record its child on `connection` during the block, instead of submitting it."""
     is_open = True
 
     def defer(key: str, child: SubmitTask) -> Accepted | None:

@@ -49,7 +49,7 @@ class HandlerControl:
 
         If the server must know how long the handler still runs, the attempt joins `late.running`, whose renewals
         continue. A reconcile function could otherwise find no effect just before the handler completes the work. With
-        `reports_its_end`, the task's next run or the next task of its sequence waits for the handler.
+        `reports_its_end`, the task's next run or another task with its key waits for the handler.
         """
         self._slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")

@@ -32,7 +32,7 @@ TRANSITIONS: dict[IntentState, frozenset[IntentState]] = {
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the process that made the call may still report its outcome
 DELETING = frozenset({S.DELETE_PENDING, S.DELETED})
-HAS_TASK = frozenset(set(S) - {S.DELETED})
+HAS_TASK = frozenset(set(S) - {S.DELETED})  # the states in which the intent has a row
 
 
 class StorageProtocol(models.TextChoices):
@@ -50,10 +50,11 @@ class CommandAction(models.TextChoices):
 COMMANDS: dict[str, CommandAction] = {S.SUBMITTED: CommandAction.DOWNLOAD, S.DELETE_PENDING: CommandAction.DELETE}
 
 
+# What a storage node is told about its report.
 class AckResult(models.TextChoices):
     APPLIED = "APPLIED", _("Applied")  # something changed
-    IGNORED = "IGNORED", _("Ignored")
-    DUPLICATE = "DUPLICATE", _("Duplicate")
+    IGNORED = "IGNORED", _("Ignored")  # nothing changed
+    DUPLICATE = "DUPLICATE", _("Duplicate")  # a report with this ID has arrived before
 
 
 class Decision(models.TextChoices):
@@ -64,6 +65,7 @@ class Decision(models.TextChoices):
     REASSIGN = "REASSIGN", _("Reassign storage node")
 
 
+# The decisions that an operator may make about an intent in each state.
 DECISIONS: dict[IntentState, frozenset[Decision]] = {
     S.RESERVED: frozenset(),
     S.SUBMITTING: frozenset(),

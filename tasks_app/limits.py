@@ -40,7 +40,7 @@ LIST_SCAN_ROWS = 5_000  # rows scanned by one statement of a task list
 CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the last child may exceed it
 REASON_LENGTH_MAX = 1000
 CREDENTIAL_NAME_LENGTH_MAX = 64
-RETRY_AFTER_MS = 1_000
+RETRY_AFTER_MS = 1_000  # the pause that a refusal at a limit suggests by default
 
 # -- Queues
 NAMESPACE_QUEUES_MAX = 10_000
@@ -64,9 +64,10 @@ PLAN_PAGE_BYTES_MAX = 2048 * KIB  # definitions read for one page; the last one 
 PLAN_PAGE_ROWS_MAX = 1_000  # plans read for one page, including those outside the credential's scope
 
 # -- Worker protocol
-UNREAD_BYTES_MAX = 256 * KIB  # If a worker has more to read, its offers wait, so they do not delay renewals.
+# Offers wait while a worker has this much left to read, so that they do not delay the answers to its renewals.
+UNREAD_BYTES_MAX = 256 * KIB
 UNREAD_SECONDS_MAX = 15  # how long a worker may take to read what it was sent
-UNSENT_BYTES_MAX = 4 * KIB * KIB  # that may wait in the server for one connection's socket
+UNSENT_BYTES_MAX = 4 * KIB * KIB  # how much may wait in the server to be written to one worker's socket
 UNSENT_SECONDS_MAX = 5  # how long that socket may stay blocked
 PING_SECONDS = 10
 SESSION_RESUME_SECONDS = 60

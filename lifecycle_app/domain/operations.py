@@ -102,7 +102,7 @@ def _search_newest_intents(
     size = _FIRST_SEARCH_ROWS
     while downloads[: size + 1].count() > size:
         boundary = intents.values_list("operation_id", flat=True)[size : size + 1].first()
-        if boundary is None:
+        if boundary is None:  # There are no older intents.
             return matching
         newest = matching.filter(operation_id__gt=boundary)
         if len(newest.values_list("pk")[:count]) == count:
@@ -121,6 +121,8 @@ def _search_all_downloads(
 
 
 def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite, bool]:
+    """Returns the favourite, and whether it is new."""
+
     def run(tx: Tx) -> tuple[Favorite, bool]:
         # Hold the intent's lock, so that no favourite is added after a deletion has cleared them.
         transitions.lock_intent(namespace_id, gid)

@@ -49,8 +49,10 @@ def register() -> None:
 
 
 def _delivered_notifications() -> retention.Kind:
-    """An undelivered notification is kept, and so are the later ones of the same download. Otherwise a reader of the
-    feed would take the undelivered status for the final one.
+    """Returns the kind of row with which retention deletes old, delivered notifications.
+
+    An undelivered notification is kept, and so are the later ones of the same download. Otherwise a reader of the feed
+    would take the undelivered status for the final one.
     """
     # COUNT skips NULL, and `next_attempt_at` is NULL if there is nothing left to deliver.
     all_delivered = (
@@ -58,13 +60,14 @@ def _delivered_notifications() -> retention.Kind:
         " WHERE earlier.operation_id = orbit_notification.operation_id"
         " AND earlier.notification_id <= orbit_notification.notification_id) = 0"
     )
-    # MySQL's DELETE cannot have a subquery on its own table, so rows are deleted by a simpler condition.
+    # The full rule finds the rows. The simple one deletes them, because MySQL's DELETE cannot have a subquery on its
+    # own table.
     simple_rule = _old_notifications(where="next_attempt_at IS NULL")
     full_rule = _old_notifications(where=all_delivered)
 
     def delete(tx: Tx, notification_ids: Sequence[str], cutoff: int) -> int:
         delivered = with_ids(Notification, notification_ids).filter(next_attempt_at=None)
-        rows = delivered.values_list("namespace_id", Value(""), "position", "created_at")
+        rows = delivered.values_list("namespace_id", Value(""), "position", "created_at")  # They have no queue ID.
         event_feed.record_deleted_entries(FeedEntryKind.OPERATION, map(event_feed.DeletedEntry._make, rows))
         return simple_rule.delete(tx, notification_ids, cutoff)
 
@@ -110,6 +113,7 @@ def broken_rules() -> dict[str, list[str]]:
 
 
 def rules() -> dict[str, QuerySet[Any, Any]]:
+    """Returns the text of each rule, with a query for the gids or requesters that violate it."""
     intents = OperationIntent.objects.values_list("gid")
     same_gid, same_week = _same("namespace_id", "gid"), _same("namespace_id", "requester", "week")
     own_row = LifecycleTask.objects.filter(pk=OuterRef("task_id"))

@@ -42,16 +42,18 @@ def should_listen(configuration: Configuration) -> bool:
 
 
 class Listener:
-    """Its notifications carry `incarnation`, the id of this process, so that it can ignore its own."""
+    """The node's part that runs the thread. Its notifications carry `incarnation`, the id of this process, so that it
+    can ignore its own.
+    """
 
     name = "listener"
-    is_drained = True
+    is_drained = True  # A drain never waits for this part.
     attempts_running = 0
 
     def __init__(self, incarnation: str, pace: PollPace) -> None:
         self._incarnation = incarnation
         self._pace = pace
-        self._is_alone = False
+        self._is_alone = False  # whether this is the only live server
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="orbit-listener", daemon=True)
         self._cleanup = contextlib.ExitStack()
@@ -65,7 +67,7 @@ class Listener:
         self._thread.start()
 
     def begin_drain(self) -> None:
-        """Attempts still finish during a drain."""
+        """Does nothing, because attempts still finish during a drain, and their events must be announced."""
 
     async def stop(self) -> None:
         self._stopping.set()
@@ -77,7 +79,7 @@ class Listener:
         """Tells the other servers, if there are any, that this one has committed events. Any thread may call it."""
         if not self._is_alone:
             self._request_notification()
-        self._in_loop(self._pace.note_own_notification)
+        self._in_loop(self._pace.note_own_notification)  # The next events that a poll finds may be ours.
 
     def _request_notification(self) -> None:
         with contextlib.suppress(OSError):  # The socket is full of earlier requests, or the server has stopped.
@@ -124,7 +126,7 @@ class Listener:
     def _probe(self, channel: Channel) -> None:
         listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
         self._is_alone = listener_count == 1
-        if not listener_count:
+        if not listener_count:  # Some live server has no listener, so no echo was sent.
             self._in_loop(partial(self._pace.trust_for, 0))
 
     def _deliver(self, payloads: set[str]) -> None:

@@ -79,12 +79,12 @@ class UnknownTask:
     handler: str
     error_code: str | None
     has_open_step: bool
-    since: int
+    since: int  # when it became UNKNOWN
     cause: Cause
     session_id: str | None
     worker_name: str | None
     needs_person_since: int | None  # None while workers are asked about the outcome
-    loss_code: str | None
+    loss_code: str | None  # of the error with which the worker has reported the loss, if it has
     loss_message: str | None  # None for a sensitive task
 
     @property
@@ -139,8 +139,10 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
+    """Yields the namespace's UNKNOWN tasks in the order of their IDs, beginning after the ID `after`."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
     unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
+    # `starts` is the relation to the task's attempts, and `attempts` is their number.
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
@@ -148,7 +150,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
     columns += ["has_earlier_doubt", "restored_at", "last__started_at"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
     annotated = annotated.annotate(loss=Case(When(last__state=AttemptState.LOST, then=F("last__error"))))
-    # An *earlier doubt* is an UNKNOWN state in a restored backup.
+    # A task has an *earlier doubt* if it was already UNKNOWN in the backup that was restored.
     annotated = annotated.annotate(has_earlier_doubt=Case(When(HAS_EARLIER_DOUBT, then=True), default=False))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:

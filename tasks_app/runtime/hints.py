@@ -20,7 +20,7 @@ from tasks_app.databases.transactions import DATABASE
 from tasks_app.observability import telemetry
 
 logger = logging.getLogger(__name__)
-DUE_SOON_US = 1_000_000  # Tasks that are due later are left to the sweeps.
+DUE_SOON_US = 1_000_000  # A task that is due within this time gets a hint. Later ones are left to the sweeps.
 
 # For this long after a notification, the process sends no other. A notified server keeps polling for longer than that,
 # so it also finds the events that were not announced.
@@ -85,8 +85,10 @@ class Announcer:
         self._silent_until = self._work_silent_until = 0.0
 
     def announce(self, *, adds_work: bool) -> None:
+        """Sends an announcement, unless one was sent too recently. `adds_work` means that tasks became ready."""
         now = time.monotonic()
-        # `_work_silent_until` may run ahead of the clock, which allows a burst.
+        # Each announcement of work moves `_work_silent_until` on by one interval. They stop only once it is
+        # WORK_BURST_SECONDS ahead of the clock, so a few can follow each other at once.
         silent_until = self._work_silent_until - WORK_BURST_SECONDS if adds_work else self._silent_until
         if now < silent_until or not settings.ORBIT.database_notify:
             return

@@ -12,7 +12,7 @@ class Pacer:
         self._cycle_began: float | None = None
 
     def advance(self, now: float) -> bool:
-        """Returns whether a new cycle has begun."""
+        """Moves to the cycle that contains `now`, and returns whether that is a new one."""
         if self._cycle_began is None:
             self._cycle_began = now
         cycles = int((now - self._cycle_began) // self._cycle_seconds)

@@ -32,7 +32,7 @@ class WaitlistKey(NamedTuple):
     namespace_id: str
     queue_ids: tuple[str, ...]
     handler_refs: frozenset[int]
-    resource_keys: bool
+    resource_keys: bool  # whether they take tasks with a resource key
     takes_urgent: bool
     is_silent: bool
 
@@ -58,11 +58,11 @@ class Announced(Enum):
 
 
 class RequestState(Enum):
-    IDLE = auto()
+    IDLE = auto()  # It has no request.
     WAITING = auto()
     PACED = auto()
     UNQUEUED = auto()
-    RUNNING = auto()
+    RUNNING = auto()  # Its claim is running.
 
 
 @dataclass(eq=False, slots=True)
@@ -71,13 +71,13 @@ class Connection:
     claimant: Claimant
     application: Application
     membership: Membership
-    waitlists: tuple[Waitlist, ...] = ()  # those that it is on now
+    waitlists: tuple[Waitlist, ...] = ()  # those of `membership` that it is on now
     state: RequestState = RequestState.IDLE
-    free_capacity: int = 0
-    reserve: int = 0
+    free_capacity: int = 0  # its free slots and the room in its reserve
+    reserve: int = 0  # the size of its reserve
     urgent_capacity: int | None = None  # how much of `free_capacity` may be urgent tasks; None means all
     speculative_claims: int = 0
-    speculative_claims_cycle: int | None = None
+    speculative_claims_cycle: int | None = None  # the cycle in which `speculative_claims` were made
     last_claim_was_full: bool = False
     capacity_grew_since_claim: bool = False
 
@@ -112,6 +112,7 @@ def _rank(request: Request) -> tuple[bool, int]:
 
 
 def _first_of(tickets: dict[Connection, int]) -> Request | None:
+    """Returns the oldest request of a connection with a free slot, or else the oldest of all."""
     for request in tickets.items():
         connection, _ticket = request
         if connection.free_slots:
@@ -131,7 +132,7 @@ class Waitlist:
     expects_work: bool = False
     # The work that was announced after its last claim began. That claim may have missed it.
     announced_since_claim: Announced = Announced.NOTHING
-    claims_that_left_tasks: int = 0  # consecutive claims that left tasks to other workers
+    claims_that_left_tasks: int = 0  # consecutive claims that took only their share, and left tasks to peers
 
     def claim_began(self) -> None:
         if self.announced_since_claim is not Announced.NOTHING:
@@ -152,7 +153,7 @@ class Waitlist:
         return self.announced_since_claim is Announced.CERTAIN_WORK and self.expects_work and not self.is_suspended
 
     def serves(self, *, paced: bool) -> bool:
-        """A paced connection is served only if its claim would not be speculative."""
+        """Whether a connection can get a turn here. A paced one can only if its claim would not be speculative."""
         if self.is_suspended:
             return False
         return not paced or (self.expects_work and self.pacing is Pacing.WORK)
@@ -260,7 +261,7 @@ class ApplicationRoundRobin:
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
-        """Requires `has_servable_request`."""
+        """Returns the waitlist and the connection whose turn is next. Requires `has_servable_request`."""
 
         def precedence(application: Application) -> tuple[int, int, int]:
             return application.round, running_attempts.get(application.name, 0), application.last_served
@@ -290,6 +291,7 @@ class ApplicationRoundRobin:
         self.drop_if_unused(application)
 
     def refresh(self, waitlists: Iterable[Waitlist]) -> None:
+        """Records whether these waitlists, their queues and their applications are servable, after a change."""
         for waitlist in waitlists:
             queue, application = waitlist.queue, waitlist.queue.application
             is_servable = waitlist.first() is not None

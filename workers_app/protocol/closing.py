@@ -12,8 +12,8 @@ class CloseCode(IntEnum):
     CREDENTIAL = 4401  # revoked or expired
     FORBIDDEN = 4403  # a queue is unknown, in another namespace or out of scope, or `workers:consume` is missing
     SILENT = 4408  # no hello, or silent for too long
-    TAKEN_OVER = 4409
-    NODE_FULL = 4429
+    TAKEN_OVER = 4409  # another connection has resumed the session
+    NODE_FULL = 4429  # too many connections; the worker should try another server
 
 
 # The `code` of the `error` message sent before a close.

@@ -83,7 +83,7 @@ class Command(DjangoMigrate):
             waits.pause(connection)
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
-        if action in ("apply_success", "unapply_success"):
+        if action in ("apply_success", "unapply_success"):  # A retry is silent only until it makes progress.
             self.verbosity = self._chosen_verbosity
         super().migration_progress_callback(action, migration, fake)
 
@@ -91,6 +91,7 @@ class Command(DjangoMigrate):
         """A hook for subclasses, called when a migration could not lock its table and will be tried again."""
 
     def _try_to_migrate(self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]) -> bool:
+        """Returns False if a migration could not lock its table, so that it must be tried again."""
         # A read-only run takes no lock, because that would create the lock's table or file. A run with `--prune` is not
         # read-only: Django applies that option even with `--plan` or `--check`.
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
@@ -108,7 +109,10 @@ class Command(DjangoMigrate):
     def _wait_only_if_needed(
         self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
     ) -> None:
-        """The holder of the migration lock may be a later release, whose migration takes hours."""
+        """Called while another process has the migration lock. Raises _NothingToMigrate if there is no need to wait.
+
+        That process may be of a later release, whose migration takes hours.
+        """
         # With an app label, the user may be asking to reverse migrations, which is work even if none is missing.
         may_have_work = options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)
         if not may_have_work:

@@ -26,18 +26,19 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:
-        watchdog.start()
-        first_start.watch()
+        watchdog.start()  # It ends the process if a loop dies or hangs.
+        first_start.watch()  # On an empty database, the loops wait for `migrate`.
         CopyGuard().install()
         with pooling(settings.ORBIT.database_connections), asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)
             maintenance = [*loops(), *outbox_relay.loops()]
-            counts = [counting(), naming()]  # These store what is left when they stop, so they are stopped last.
+            # These loops keep statistics. They store what is left when they stop, so they are stopped last.
+            counts = [counting(), naming()]
             for loop in (*maintenance, *counts):
                 loop.start()
             order = StartOrder()
-            order.bound()
+            order.bound()  # This marks the setup as complete, which the recovery requires.
             # The owner's name includes the process ID, or a server with the same node id would be mistaken for an
             # earlier run of this process.
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])

@@ -1,6 +1,7 @@
-"""One process of `orbit_serve --processes N`, which `supervisor.py` starts with its NUMBER and arguments.
+"""One process of `orbit_serve --processes N`, which `supervisor.py` starts.
 
-Its metrics files are named by NUMBER, so that a replacement continues the counters of its predecessor.
+Its first argument is its number. That names its metrics files, so that a replacement continues the counters of its
+predecessor.
 """
 
 import sys

@@ -44,7 +44,7 @@ class HttpServer(Protocol):
     front: Callable[[OrbitRequest], None]
     is_draining: bool
     exchanges: set[OrbitRequest]
-    uploads_bytes: int
+    uploads_bytes: int  # the size of all request bodies in memory
 
     def upgrade(self, request: OrbitRequest) -> None: ...
 
@@ -62,7 +62,7 @@ class OrbitRequest(http.Request):
         self.gone = False
         self._owner: TokenOwner | None = None
         self._started_at = time.monotonic()
-        self._body_bytes = 0  # taken from the server's budget for uploads
+        self._body_bytes = 0  # counted in the server's `uploads_bytes`
         self._gone_callbacks: list[Callable[[], object]] = []
         self._response_headers: dict[str, str] = {}
         self._file: IO[bytes] | None = None
@@ -113,6 +113,7 @@ class OrbitRequest(http.Request):
         self.release_upload()
 
     def release_upload(self) -> None:
+        """Stops counting the body in the server's `uploads_bytes`."""
         self.server.uploads_bytes -= self._body_bytes
         self._body_bytes = 0
 
@@ -139,7 +140,7 @@ class OrbitRequest(http.Request):
             self.respond(internal)
 
     def refuse(self, refusal: Refusal) -> None:
-        """Refuses a complete request, unlike `OrbitChannel.refuse`."""
+        """Refuses a complete request. `OrbitChannel.refuse` is for one that is still arriving."""
         telemetry.count_refusal(refusal)
         self.respond(refusal)
 
@@ -230,7 +231,7 @@ class OrbitRequest(http.Request):
 
 
 class OrbitChannel(http.HTTPChannel):
-    """A channel has one deadline at a time, and none while a complete request is being answered."""
+    """One connection. It has one deadline at a time, and none while a complete request is being answered."""
 
     requestFactory = OrbitRequest
     transport: Any  # None after a WebSocket upgrade
@@ -242,11 +243,11 @@ class OrbitChannel(http.HTTPChannel):
         self.is_processing = False
         # A server that is full closes the connection with the earliest `waiting_since`.
         self.waiting_since = self._request_at = time.monotonic()
-        self._head_begun = False
+        self._head_begun = False  # whether the first bytes of the current request have arrived
         self._seconds_allowed = server_limits.HEAD_SECONDS  # the limit that a 408 response reports
         self._deadline: float | None = self._request_at + server_limits.HEAD_SECONDS
         self._paused_at = 0.0
-        self._lingered_bytes = 0
+        self._lingered_bytes = 0  # the input that was discarded after a refusal
 
     def connectionMade(self) -> None:
         super().connectionMade()
@@ -261,6 +262,7 @@ class OrbitChannel(http.HTTPChannel):
         super().connectionLost(reason)
 
     def detach_transport(self) -> Any:
+        """Gives up the transport, for a WebSocket to take over."""
         self.factory.server.channels.discard(self)
         transport, self.transport = self.transport, None
         # The channel is still registered as the transport's producer, and a new producer is ignored until it is

@@ -53,6 +53,7 @@ class Flow:
         return part if self.then is None else {**part, "then": self.then.part(priority_of, inherits_key=inherits_key)}
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
+        """Raise TypeError unless each task accepts its arguments. `follows` means that a part precedes this flow."""
         for position, member in enumerate(self.parts):
             member_follows = follows or (self.kind == "chain" and position > 0)
             member._check_arguments(follows=member_follows, inherits_key=inherits_key)
@@ -75,6 +76,7 @@ class Flow:
                 member._check_length(has_deadline=has_deadline)
 
     def _restored_result(self, result: Any) -> Any:
+        """Convert the flow's JSON result back to the types that its tasks return."""
         if self.kind == "group":
             return [member._restored_result(item) for member, item in zip(self.parts, result, strict=True)]
         last = self.then or next(reversed(self.parts), None)
@@ -180,7 +182,7 @@ class Flow:
             check_before_sending(app, submission)
 
     def _look_up_queues(self) -> None:
-        """With the outbox, the flow's worker finds the queues' IDs instead."""
+        """Find the IDs of the parts' queues. With the outbox, the flow's worker does that instead."""
         for app, queue in {(task.app, task.queue) for task in self.tasks if not task.app.config.outbox}:
             look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
 

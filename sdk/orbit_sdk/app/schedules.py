@@ -45,6 +45,7 @@ def declared_tasks(app: TaskRegistry) -> list[DeclaredTask]:
 
 
 def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
+    """Rebuild a plan's `stored` submission from its arguments, with the task's current options."""
     tags = stored.get("tags", ())
     return task._request(task._builder(sending.tenants().scope_of_child(tags)), *task._arguments_in(stored["payload"]))
 

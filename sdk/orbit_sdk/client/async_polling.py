@@ -12,6 +12,7 @@ from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait
 
 
 async def poll_task[T](task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
+    """Call `check` until it returns, for up to `seconds`. It must raise WaitTimeout while the task is unfinished."""
     deadline = math.inf if seconds is None else time.monotonic() + seconds
     outage: RetryBackoff | None = None
     pauses = poll_pauses(longest=1.0)

@@ -1,8 +1,4 @@
-"""The blocking client's I/O. `AsyncOrbitClient` has an async twin of each method here.
-
-`_items_through_outages` polls the feed of events, `_pushed_items` reads it from a WebSocket, and `_from_now` fixes its
-start.
-"""
+"""The blocking client's I/O. `AsyncOrbitClient` has an async twin of each method here."""
 
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -32,7 +28,7 @@ class BlockingBase(BaseClient[Transport]):
 
     def close(self) -> None:
         """Close the client's connections."""
-        self._times_closed += 1
+        self._times_closed += 1  # Each `_close_detector()` sees this, so that pending retries stop.
         self._transport.close()
 
     def __enter__(self) -> Self:
@@ -77,6 +73,7 @@ class BlockingBase(BaseClient[Transport]):
         return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
     def _drive_then(self, script: Script[None], method: Callable[[], T]) -> T:
+        """Run the script, and then call `method`. The async twin lets shared code do that without `await`."""
         self._drive(script)
         return method()
 
@@ -87,6 +84,7 @@ class BlockingBase(BaseClient[Transport]):
             call = page.next_call
 
     def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        """Like `_items`, but repeat a request during an outage. This is how the feed of events is polled."""
         was_closed = self._close_detector()
         while call is not None:
             page = self._drive(until_answered(call, was_closed))
@@ -94,11 +92,14 @@ class BlockingBase(BaseClient[Transport]):
             call = page.next_call
 
     def _from_now(self, items_after: Callable[[str], Iterator[T]], *, with_operations: bool = False) -> Iterator[T]:
+        """Return the feed's items from this moment on. `items_after` reads them after a cursor or a time."""
         page = self._drive(subscriptions.read_now(self._close_detector()))
-        # Operations' status changes are numbered only when read, so only a time can skip the old ones.
+        # The status change of an operation intent gets its place in the feed only when it is first read. So an old one
+        # can come after the current cursor, and only a time skips it.
         return items_after(subscriptions.time_before(page, 0) if with_operations else page.next_cursor)
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
+        """Yield what the server pushes over a WebSocket, and reconnect when the connection ends."""
         while True:
             try:
                 # Unlike the WebSocket handshake, this request finds a running server and picks up a rotated token.

@@ -54,10 +54,10 @@ class _Message(Model):
 class Subscription:
     cursor: str | None
     operations: bool  # whether to receive the status changes of operation intents
-    queue_ids: Sequence[str]
+    queue_ids: Sequence[str]  # the queues whose depth to receive
     numbers: Numbers
     was_closed: Callable[[], bool]
-    events: bool = True
+    events: bool = True  # whether to receive the events of tasks
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
@@ -72,7 +72,7 @@ class Subscription:
         return f"/v1/events/connect?{urlencode(query)}"
 
     def take(self, frame: str | bytes) -> Pushed | None:
-        """Return None for a heartbeat or an unknown type."""
+        """Parse a frame, and advance the cursor. Return None for a heartbeat or an unknown type."""
         self._require_open()
         try:
             message = read(_Message, decode(frame, numbers=self.numbers), "message")
@@ -111,7 +111,7 @@ def time_before(page: EventPage, seconds: float) -> str:
 
 
 def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes]:
-    """`seconds` limits the handshake, and how late the server's heartbeat may be."""
+    """Yield the frames of one connection. `seconds` limits the handshake, and how late a heartbeat may be."""
     with _translated_errors(credentials, subscription), ExitStack() as stack:
         # The library's stack frames hold the token.
         with HiddenFrames():

@@ -5,6 +5,9 @@ again. An *outbox* key is repeated only while its entry is pending. A *workflow*
 and stands for the same call whatever the submission contains. A key may begin with a *label*, such as Celery's task ID,
 by which a search finds it.
 
+A child task's key, "child:ID:…", names its parent. A follow-up task's key, "failed:ID" or "settled:ID", names the task
+that it follows.
+
 A *digest* tells whether two uses of a key differ only in options, after the first task has been deleted. It is a hash
 of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
 """
@@ -42,13 +45,16 @@ def new_direct_key() -> str:
 
 
 def new_outbox_key(label: str = "") -> str:
-    """An invalid `label` is left out."""
+    """Return a random outbox key that begins with `label`, unless that is invalid."""
     prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
 
 def workflow_key(first_task_id: str, call: str) -> str:
-    """`call` is any text that tells this call from the workflow's others."""
+    """Return the key of a call that a workflow makes. `call` is any text that tells it from the workflow's others.
+
+    `first_task_id` is the workflow's ID, or for a replay that of the task whose work it continues.
+    """
     return f"{_WORKFLOW}{first_task_id}:{hashlib.sha256(call.encode(errors='backslashreplace')).hexdigest()[:32]}"
 
 
@@ -91,7 +97,7 @@ def is_call(payload_members: Collection[str]) -> bool:
 
 
 def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
-    """`submission` must have its defaults, and `payload` the canonical text of each member."""
+    """Return the digest. `submission` must have its defaults, and `payload` the canonical text of each member."""
     call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
     options = {name: submission.get(name) for name in OPTIONS}
     # Django's own priority is compared, because it can be converted to different priorities of Orbit.

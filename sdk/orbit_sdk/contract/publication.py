@@ -13,7 +13,7 @@ PUBLISHED_FROM = ""
 # The longer path must be replaced first, because it contains the other.
 _PATHS = {"orbit-sdk": "/path/to/orbit/sdk", "orbit-server": "/path/to/orbit"}
 _RELATIVE_LINK = re.compile(r"(?P<image>!?)\[(?P<text>[^\[\]]*)\]\((?![a-z]+:)(?P<target>[^)\s]+)\)")
-_UNPUBLISHED_NOTICE = re.compile(r"^.*is not on PyPI.*\n", re.MULTILINE)
+_UNPUBLISHED_NOTICE = re.compile(r"^.*is not on PyPI.*\n", re.MULTILINE)  # a line of the READMEs
 
 
 def is_published() -> bool:
@@ -21,12 +21,16 @@ def is_published() -> bool:
 
 
 def pip_argument(package: str, version: str, extras: str = "") -> str:
-    """`extras` includes its brackets."""
+    """Return what to pass to `pip install`. `extras` includes its brackets."""
     return f"{package}{extras}=={version}" if is_published() else f"{_PATHS[package]}{extras}"
 
 
 def package_description(readme: str, path: str, version: str) -> str:
-    """Return the README without relative links, which an index breaks."""
+    """Adapt the README at `path` in the repository for an index, on which relative links break.
+
+    If Orbit is published, the links become absolute, and the advice for an unpublished Orbit is removed or replaced.
+    Otherwise only the text of each link remains.
+    """
 
     def replace_link(link: re.Match[str]) -> str:
         if not is_published():

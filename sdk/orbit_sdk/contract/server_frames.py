@@ -3,7 +3,9 @@
 The server encodes them, the SDK decodes them, and the published schema is derived from them. A newer server may add
 members and reasons, so decoding checks only the JSON types. The other constraints serve only the schema.
 
-docs/reference/worker-protocol.md explains the terms.
+Most requests of a worker are batches with one *item* for each attempt or step, and the reply has a result for each.
+`worker_frames.py` declares the requests with the members that are named here, and docs/reference/worker-protocol.md
+explains them.
 """
 
 from enum import StrEnum
@@ -52,7 +54,7 @@ class _Frame(_Part, tag_field="type", tag=str.lower): ...
 
 
 class Reply(_Frame):
-    re: Seq  # the `seq` that this answers
+    re: Seq  # the `seq`, or number, of the request that this answers
 
 
 # -- The session
@@ -78,9 +80,12 @@ class Welcome(_Frame):
     resumed: bool
     held: Annotated[list[HeldAttempt], doc("The attempts that a resumed session still owns.")]
     log_bytes_max: Omittable[Annotated[_Positive, doc("Log bytes kept per attempt, if `hello` set `logs`.")]] = None
+    # This and the following flags say which optional features the node supports.
     inquiries: bool = False
+    # With these, a worker keeps a reserve, starts its next task in a `finish`, and returns tasks that it has not run.
     start_next: Annotated[bool, doc("The node supports `next`, `reserve` and `unstarted`.")] = False
     retry_requests: Annotated[bool, doc("The node supports `retry_requested` in `finish`.")] = False
+    # A worker can then say that a wait is a retry after an error, or that the task did not ask for it.
     wait_causes: Annotated[bool, doc("The node supports `error` and `postponed` with `WAITING`.")] = False
     snoozes: Annotated[bool, doc("The node supports `snooze` in `finish`.")] = False
     loss_reports: Annotated[bool, doc("The node supports the outcome `LOST` in `finish`.")] = False
@@ -172,7 +177,7 @@ class Cancel(_Frame):
     reason: Annotated[str, choice(CancelReason)]
 
 
-# -- The results of items (see `worker_frames.py`)
+# -- The results of items
 
 
 class _RecordedStep(_Part, tag_field="state"):
@@ -213,6 +218,7 @@ class RenewedItem(ItemResult, tag="RENEWED"):
     message: Omittable[Annotated[str, doc("Why the progress update was rejected.")]] = None
 
 
+# A step was recorded. In this result and in `CommittedItem`, ALREADY answers a repeated item.
 class RecordedItem(ItemResult, tag="RECORDED"):
     cancel_requested: Omittable[Annotated[_True, doc("The task was asked to stop.")]] = None
 
@@ -220,6 +226,7 @@ class RecordedItem(ItemResult, tag="RECORDED"):
 class AlreadyRecordedItem(RecordedItem, tag="ALREADY"): ...
 
 
+# The attempt's outcome was stored. `state` and `revision` are the task's.
 class CommittedItem(ItemResult, tag="COMMITTED"):
     state: _State
     revision: Decimal
@@ -232,6 +239,7 @@ class AlreadyCommittedItem(CommittedItem, tag="ALREADY"): ...
 class ReleasedItem(ItemResult, tag="RELEASED"): ...
 
 
+# The attempt is no longer the worker's.
 class LostItem(ItemResult, tag="LOST"):
     may_continue: Omittable[Annotated[_True, doc("In `renewed`: this Celery task need not stop yet.")]] = None
     next: Omittable[_Next] = None
@@ -279,12 +287,13 @@ class InquiriesDue(_Frame, tag="inquiries_due"): ...
 
 class Inquiry(_Part):
     inquiry_id: UncheckedId
-    # Did the task, its open step or its transaction take effect?
+    # What the worker must check: whether the task, its open step or its atomic transaction has taken effect.
     kind: Annotated[str, choice(("TASK", "STEP", "ATOMIC"))]
     fencing_token: Annotated[str, published(pattern="^[0-9]{1,19}$"), doc("The task's latest token.")]
     task: OfferedTask
     attempt_id: Omittable[UncheckedId] = None
     step: Omittable[Name] = None
+    # the step's reconcile function and its arguments
     call: Omittable[Annotated[AnyJson, doc("As sent when the step began.")]] = None
 
 
@@ -293,7 +302,7 @@ class Inquired(Reply):
 
 
 class Answered(Reply):
-    # Unlike RECORDED, COMMITTED has decided the task.
+    # COMMITTED means that the answer has decided the task. RECORDED means that it was only stored.
     status: Annotated[str, choice(("COMMITTED", "RECORDED", "LOST", "INVALID"))]
     state: Omittable[_State] = None
     revision: Omittable[Decimal] = None

@@ -1,6 +1,7 @@
 """Builds a task's argument or result from its JSON form and its annotation.
 
-`typed_json.read` gets only plain JSON types, because it follows the API's rules, such as converting times to UTC.
+`typed_json.read` follows the API's rules, and would for example convert times to UTC. So it is used here only to check
+the plain JSON types.
 """
 
 import dataclasses
@@ -31,7 +32,7 @@ _JSON_TYPES = (str, int, float, bool, NoneType)
 
 
 def from_json(value: Any, annotation: Any, place: str) -> Any:
-    """Raises TypeMismatch. Under an annotation that names no supported type, the value stays JSON."""
+    """Convert `value` to the annotated type, or raise TypeMismatch. For an unsupported type, it stays JSON."""
     annotation = _without_aliases(annotation)
     kind: Any = typing.get_origin(annotation) or annotation
     arguments = typing.get_args(annotation)
@@ -50,6 +51,7 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
 
 
 def _without_aliases(annotation: Any) -> Any:
+    """Unwrap `type` aliases (`__value__`), NewTypes (`__supertype__`), `Annotated` and `Final`."""
     try:
         target = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
     except NameError:  # The alias names what is imported for type checkers only.
@@ -102,7 +104,8 @@ def _key(key: str, annotation: Any, place: str) -> Any:
 
 
 def _union(value: Any, options: Sequence[Any], place: str) -> Any:
-    """Prefer an option that changes the value, so that `str | UUID` gives a UUID where it can."""
+    """Convert to an option that fits. One that changes the value wins, so `str | UUID` gives a UUID where it can."""
+    # A number or a boolean whose own type is an option stays as it is.
     if type(value) in (int, float, bool) and type(value) in options:
         return value
     candidates, reasons = [], []

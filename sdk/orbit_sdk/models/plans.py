@@ -27,9 +27,9 @@ class Plan(RawModel):
     created_at: datetime
     note: str | None = None
     last_fired_at: datetime | None = None
-    missed: int = 0
-    source: str | None = None
-    removed: bool = False
+    missed: int = 0  # the late fire times that the misfire rule has dropped
+    source: str | None = None  # the program that declares the plan in its code
+    removed: bool = False  # Its source no longer declares it, so it does not fire.
     deleted_at: datetime | None = None
 
 
@@ -51,7 +51,7 @@ class PlanSync(RawModel):
     created: tuple[str, ...]
     updated: tuple[str, ...]
     removed: tuple[str, ...]
-    conflicts: tuple[str, ...]
+    conflicts: tuple[str, ...]  # the names that other plans already have
     to_refresh: tuple[OutdatedPlan, ...] = ()
 
 

@@ -117,7 +117,10 @@ def is_unknown(error: BaseException) -> bool:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """Whether `retry_on` allows a retry, in any retry mode."""
+    """Whether `retry_on` allows a retry, in any retry mode.
+
+    It does not restrict a wait or a `HandlerExit`, such as `Fail` or `Retry`, with which a task sets its own outcome.
+    """
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in leaves_of(error))
@@ -194,6 +197,10 @@ def register(
     reconcile: HandlerFunction | None = None,
     middleware: EnterMiddleware | None = None,
 ) -> None:
+    """Add a task's handler under its name and its aliases.
+
+    `load` is a picklable function that returns the same handler, for use in a child process.
+    """
     is_process, has_steps = bool(options.process), bool(options.steps)
     # `handlers.add` rejects a coroutine function with `process=True`, and would not recognize a wrapped one.
     if is_process and not inspect.iscoroutinefunction(function):

@@ -69,7 +69,9 @@ class TaskPlan:
         return replace(self.task, debounce=None, sensitive=False)
 
     def definition(self, client: OrbitClient) -> dict[str, Any]:
-        """Return the plan for the API. Its runs may overlap, or one UNKNOWN task would stop the schedule."""
+        """Return the plan for the API. It lets runs overlap, because otherwise one UNKNOWN task would stop the
+        schedule.
+        """
         return client.plan_definition(self.run, **self.times)
 
 
@@ -125,7 +127,7 @@ class ScheduleSync:
                     has_synced = True
                     self._log_result(result)
                     self._outdated = result.to_refresh
-                    if not self._outdated:
+                    if not self._outdated:  # Otherwise the next sync sends their refreshes at once.
                         stopping.wait(SYNC_SECONDS if result.in_effect else RETRY_SECONDS)
             if has_synced:
                 self._withdraw(client, worker_id)
@@ -152,7 +154,7 @@ class ScheduleSync:
             return self._send_with_tasks(send)
 
     def _send_with_tasks(self, send: Callable[..., PlanSync]) -> PlanSync:
-        # A list of tasks that is invalid or too large must not stop the sync.
+        """Sync together with the tasks' descriptions and the refreshes. If Orbit refuses those, sync without them."""
         if not self._tasks:
             return send()
         outdated, self._outdated = self._outdated, ()
@@ -176,6 +178,7 @@ class ScheduleSync:
         return bool(existing)
 
     def _withdraw(self, client: OrbitClient, worker_id: str) -> None:
+        """Tell Orbit that this worker has stopped, so that its set no longer counts."""
         client.timeout = LAST_REQUEST_SECONDS
         try:
             client.sync_plans(self._source, {}, worker_id=worker_id, stopping=True)
@@ -224,6 +227,8 @@ def _explained(error: Exception) -> str:
 
 
 class DeclaredTask(NamedTuple):
+    """A task as the running code defines it, from which outdated plans are refreshed."""
+
     handler: str
     version: str
     queue: str
@@ -249,6 +254,7 @@ def _described(value: object) -> str:
 
 
 def refreshes(plans: Sequence[OutdatedPlan], tasks: Iterable[DeclaredTask]) -> list[dict[str, Any]]:
+    """Return each outdated plan's new options. A plan whose item has no `options` keeps its old ones."""
     task_by_name = {(task.handler, task.version): task for task in tasks}
     documents = []
     with fresh_connections():  # A key function may make queries.

@@ -42,13 +42,15 @@ QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than th
 
 
 class ActiveAttempts:
+    """Starts and cancels the handlers of attempts, and passes their outcomes to the protocol."""
+
     def __init__(
         self, protocol: WorkerProtocol, runners: Runners, inbox: Inbox, lingering: LingeringAttempts, pulse: Pulse
     ) -> None:
         self._protocol = protocol
         self._runners = runners
         self._inbox = inbox
-        self._pulse = pulse
+        self._pulse = pulse  # tells a supervisor when the attempts will have timed out
         self.lingering = lingering
         self.stuck = stuck.StuckHandlers()
         self._run_in: dict[str, RunIn] = {}  # By attempt id, until the handler and its observers have ended.
@@ -66,8 +68,9 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        # An exclusive task cannot continue without its lease, because another task with its key may start.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
+        # An exclusive task has a resource, unique or debounce key. It cannot continue without its lease, because
+        # another task with that key may start.
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
         self._runners.submit(attempt, handler, context, busy=self._protocol.slots.running)
@@ -84,6 +87,7 @@ class ActiveAttempts:
                 self.stuck.watch(attempt)
 
     def report_ended(self) -> None:
+        """Report the attempts whose handlers and observers have ended."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
             was_lingering = self.lingering.ended(attempt)
@@ -96,7 +100,7 @@ class ActiveAttempts:
                 self._runners.threads.retire_one()
 
     def report_known_outcomes(self, now: float, drain_ends_at: float) -> None:
-        """Report the outcomes that have waited long enough for their observers."""
+        """Report the outcomes whose observers still run, once they have waited long enough."""
         for attempt, outcome in self.lingering.take_due(now, drain_ends_at):
             was_stuck = self._report(attempt, outcome())
             # `abandon` has already replaced the thread of a stuck handler.
@@ -105,6 +109,7 @@ class ActiveAttempts:
                     self._runners.threads.replace_stuck()
 
     def abandon(self, attempt: Attempt) -> None:
+        """Give the slot of a stuck handler to other tasks, and replace its thread."""
         self._protocol.abandon(attempt)
         self._pulse.end(attempt.attempt_id)
         if self._run_in[attempt.attempt_id] is RunIn.THREAD:
@@ -125,6 +130,8 @@ class ActiveAttempts:
 
 
 class Intake:
+    """Decides whether the worker asks for tasks, and for which handlers."""
+
     def __init__(
         self,
         protocol: WorkerProtocol,
@@ -140,7 +147,7 @@ class Intake:
         self._log_event = log_event
         self._profile = protocol.profile  # Includes the handlers that are not announced at the moment.
         self._is_pause_requested = False
-        self.is_loop_blocked = False
+        self.is_loop_blocked = False  # whether the loop of the async handlers is blocked
 
     def pause(self, paused: bool) -> None:
         if paused != self._is_pause_requested:

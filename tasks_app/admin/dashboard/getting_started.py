@@ -24,7 +24,7 @@ from tasks_app.domain.tenants.credentials import derived_credentials
 from tasks_app.models import Application, Credential, EventHead, Handler, Namespace, Queue, Task
 from tasks_app.states import Action, TaskState
 
-NEW_INSTALLATION_MAX: Final = 100
+NEW_INSTALLATION_MAX: Final = 100  # An installation with more queues or unfinished tasks is not new.
 EXAMPLE_HANDLER: Final = "hello"
 
 _PAST_WAITING: Final = [state for state in TaskState.values if state not in (TaskState.READY, TaskState.SCHEDULED)]
@@ -50,8 +50,8 @@ class ChecklistItem:
     is_done: bool
     is_possible: bool  # the objects that it needs exist
     address: str | None = None  # None if the step has no form, or the operator lacks the permission
-    subject: str = ""
-    code: tuple[str, ...] = ()
+    subject: str = ""  # the name of the object that the step has created
+    code: tuple[str, ...] = ()  # code samples to show
     has_form: bool = True
     is_next: bool = False
 
@@ -138,9 +138,10 @@ def _steps_of(operator: Operator) -> list[ChecklistItem]:
 
 
 def _belongs_to_project(namespace: Namespace) -> bool:
-    """A Django or Celery project needs other instructions.
+    """Whether a Django or Celery project uses the namespace.
 
-    Its workers lack the example's handler, and the form cannot submit its Celery tasks.
+    Such a project needs other instructions: its workers lack the example's handler, and the form cannot submit its
+    Celery tasks.
     """
     celery_handlers = Handler.objects.filter(namespace=namespace, handler_version=celery_calls.VERSION)
     # Only a Django project has a derived credential, which it computes from its own secret.
@@ -162,16 +163,17 @@ def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | N
 
 
 def next_page(operator: Operator, model: type[Model], new_id: str) -> str:
+    """Returns the address to open after an object was added: the checklist while it is shown, or else the object's."""
     if is_new(operator):
         return reverse("admin:index")
     return reverse(f"admin:tasks_app_{model._meta.model_name}_change", args=[new_id])
 
 
 def is_new(operator: Operator) -> bool:
+    """Whether no task of the operator's tenants has started or ended yet."""
     queues = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
     unfinished_by_queue = {queue_id: count for queue_id, _namespace_id, count in queues}
     total = sum(unfinished_by_queue.values())
-    # An installation of this size is in use, so its tasks need not be searched.
     if max(len(unfinished_by_queue), total) > NEW_INSTALLATION_MAX:
         return False
     tasks = Task.objects.filter(queue_id__in=list(unfinished_by_queue))

@@ -36,9 +36,9 @@ _CRON_ERRORS: Final = {
 }
 _CRON_SHAPE_ERROR: Final = _("Enter five fields separated by spaces, such as 0 3 * * *, or a shortcut such as @daily.")
 
-_DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))
-_NTH_WEEKDAY: Final = re.compile(r"(\w+)(?:L|#0*([1-5]))")
-HOURS_MAX: Final = 9
+_DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # from Sunday, as in cron
+_NTH_WEEKDAY: Final = re.compile(r"(\w+)(?:L|#0*([1-5]))")  # "FRIL" is the last Friday, "FRI#2" the second
+HOURS_MAX: Final = 9  # the most hours that a description lists one by one
 _DAY_NAMES: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 
@@ -47,6 +47,7 @@ _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "
 class Upcoming:
     description: str
     timezone: str | None
+    # each with its local time, if the schedule has another time zone than the site
     times: Sequence[tuple[datetime, str | None]]
 
     @classmethod
@@ -236,6 +237,7 @@ def _uneven_step_as_list(field: str, size: int) -> str:
 
 
 def _expand_hours(hour: str) -> str:
+    """Turns ranges into a list of hours, such as "9-11" into "9,10,11", unless that would be too long."""
     hours: list[int] = []
     for piece in hour.split(","):
         ends, _slash, step = piece.partition("/")
@@ -248,6 +250,7 @@ def _expand_hours(hour: str) -> str:
 
 
 def _are_times(minute: str, hour: str) -> bool:
+    """Whether the fields can be shown as times of day: one minute, and a plain list of hours."""
     return minute.isdecimal() and all(listed.isdecimal() for listed in hour.split(","))
 
 

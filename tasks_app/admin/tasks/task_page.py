@@ -45,6 +45,7 @@ from tasks_app.states import FINAL_STATES, EventType, Finding, InquiryKind, Task
 
 HINT_CHARACTERS_MAX: Final = 500
 _DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
+# The documents that other tables store for a task, each with its model and column.
 _RELATED_DOCUMENTS: Final[Mapping[str, tuple[Any, str]]] = {
     "step": (Step, "result"),
     "attempt-error": (Attempt, "error"),
@@ -116,7 +117,7 @@ class TaskPage(OrbitModelAdmin):
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
-            "is_live": _can_still_change(target, children),
+            "is_live": _can_still_change(target, children),  # whether the page keeps refreshing itself
             "may_read": may_read,
             "now": now,
             "shown_state": state_badge(target, is_suspended=is_suspended),
@@ -134,7 +135,7 @@ class TaskPage(OrbitModelAdmin):
             "still_running_on": may_still_run and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
-            "left_open": open_step(target) if has_ended else None,
+            "left_open": open_step(target) if has_ended else None,  # a step that was open when the task ended
             "children": children,
             "cancellation": cancellation_notice(target, children),
             "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),
@@ -245,7 +246,9 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
 
 
 def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
+    """Returns the part of the context that needs `may_read`."""
     step = unresolved_step
+    # An operator can correct a result that was entered, which needs an example too.
     if not step and is_dead_letter(task):
         step = next(iter(answered_steps(task)), None)
     example = example_result(task, step) if step else None
@@ -271,7 +274,7 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
 
 
 def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
-    """A Celery task's name includes its arguments, because they are hard to find in its payload."""
+    """Returns what names the task on its page. For Celery, that includes the arguments, which its payload obscures."""
     celery_id = calls.celery_id(task.handler, key, task.payload)
     shows_arguments = celery_id and may_read and not task.is_sensitive
     return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}
@@ -302,6 +305,7 @@ def _object(value: object) -> dict[str, Any]:
 
 
 def _calls(task: Task) -> list[tuple[str, Any, str]]:
+    """Returns the examples that submit the same task with curl and Python, each as (name, label, code)."""
     if task.is_sensitive or len(task.payload) > SHOWN_CHARACTERS_MAX or hides_arguments(task.payload):
         return []
     return [("curl", "curl", as_curl(task)), ("python", "Python", as_python(task))]
@@ -364,7 +368,7 @@ class InquiryNotice(NamedTuple):
 
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
-    # An inquiry without `due_at` is over. It is still shown if it left the outcome to an operator, except after a
+    # An inquiry without `due_at` is over. It is then shown only if a worker was asked, and if it was not about a
     # restore.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()

@@ -89,6 +89,7 @@ def action_choices() -> list[tuple[str, str]]:
 
 class CredentialForm(ActionForm):
     advanced = ("queues", "expires_in_days")
+    # The domain's errors about `queue_scope` appear at the field `queues`.
     domain_fields = {"queue_scope": "queues"}  # noqa: RUF012
 
     name = fields.Text(
@@ -99,7 +100,7 @@ class CredentialForm(ActionForm):
     )
     preset = fields.Radios(label=_("Access"), required=False, choices=preset_choices, initial=CLIENT)
     actions = fields.Checkboxes(label=_("Permissions"), required=False, choices=action_choices)
-    queues = fields.Checkboxes(required=False)
+    queues = fields.Checkboxes(required=False)  # `prepare` replaces it
     expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
 
     def prepare(self) -> None:
@@ -165,6 +166,7 @@ class RotateForm(ActionForm):
 
 
 def _shown_once(message: StrOrPromise, name: str, issued: IssuedCredential) -> Outcome:
+    """Returns the outcome that shows a new token and its credentials file. Neither can be shown again."""
     namespace, queue_ids_by_name = scope_of(issued.credential_id)
     credentials_file = file_members(namespace, queue_ids_by_name, issued)
     return Outcome(message % {"name": name}, secret=issued.token, document=credentials_file)

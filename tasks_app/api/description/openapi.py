@@ -48,7 +48,7 @@ _ERROR_DESCRIPTIONS: Final[Mapping[int, str]] = {
     503: "UNAVAILABLE: repeat the same request, with the same idempotency key if it has one.",
 }
 
-YOUR_ID: Final = "0" * 32
+YOUR_ID: Final = "0" * 32  # a placeholder in examples
 
 _HANDLER: Final = {"handler": "echo", "handler_version": "v1"}
 _TASK: Final = {"queue": "work", **_HANDLER, "payload_version": "v1", "payload": {"text": "hello"}}
@@ -211,6 +211,7 @@ class operation:
 
     @cached_property
     def query_parameters(self) -> dict[str, bool]:
+        """Maps the name of each query parameter to whether it may be repeated."""
         return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.location == "query"}
 
     def __call__(self, handler: Handler) -> Handler:
@@ -303,6 +304,7 @@ def complete(result: Schema, **hook_arguments: Any) -> Schema:
 
 
 def public_part(document: Schema) -> Schema:
+    """Returns the document without the internal operations, and without the schemas that only they use."""
     paths: dict[str, Schema] = {}
     for path, methods in document["paths"].items():
         for method, described_operation in methods.items():
@@ -323,6 +325,7 @@ def _references(value: object) -> set[str]:
 
 
 def instructions(example: dict[str, Any]) -> str:
+    """Returns the sentence that says which values of the example the reader must change, or an empty one."""
     members = set(_member_names(example))
     changes = [f"`{name}` to {value}" for name, value in _REPLACEMENTS.items() if name in members]
     return f"In the example, set {', and '.join(changes)}." if changes else ""

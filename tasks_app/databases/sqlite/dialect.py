@@ -1,4 +1,4 @@
-"""The SQL of SQLite, for the places where the engines differ."""
+"""The SQL of SQLite, for the places where the engines differ. `Dialect` describes each member."""
 
 from collections.abc import Collection, Mapping, Sequence
 

@@ -33,7 +33,7 @@ from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind, Task
 from tasks_app.states import EventType, TaskState
 
-TRANSIT_US_MAX: Final = US_PER_SECOND
+TRANSIT_US_MAX: Final = US_PER_SECOND  # the longest time that a relay's request is assumed to travel
 _CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
 
 _WAS_CANCELED = Q(state=TaskState.CANCELED) | Q(cancel_requested_at__isnull=False)
@@ -91,12 +91,12 @@ class StandingCancel(NamedTuple):
     def apply(self, ledger: Ledger, new_task: TaskRow) -> None:
         data = {"reason": self.reason} if self.reason else None
         ledger.move(new_task, TaskState.CANCELED, event=EventType.CANCELED, data=data)
-        # `move` has raised the revision.
+        # The audit entry has the revision before the change, and `move` has already raised it.
         ledger.write_audit(self.actor, "task.cancel", new_task, revision=new_task.revision - 1, reason=self.reason)
 
 
 def store(namespace_ids: Sequence[str], cancel: StandingCancel) -> None:
-    """A duplicate does no harm. The caller must have checked the actor's permission."""
+    """Stores the cancel in each namespace. A duplicate does no harm. The caller must have checked permissions."""
 
     def run(tx: Tx) -> None:
         models.StandingCancel.objects.bulk_create(
@@ -192,7 +192,7 @@ def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids:
 
 
 def _keys_caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, keys: Mapping[str, str]) -> set[str]:
-    """Like `caused_by_cancel`, given each task's idempotency key."""
+    """Like `caused_by_cancel`, but `keys` maps each task's ID to its idempotency key. Returns task IDs."""
     causes = {task_id: cause_in(key) for task_id, key in keys.items()}
     canceled = with_ids(Task, set(causes.values()) - {None}).filter(_WAS_CANCELED, namespace_id__in=namespace_ids)
     views = reads.summaries(list(canceled.values_list("task_id", flat=True)))

@@ -30,12 +30,13 @@ _COLUMNS: Final = "t.tier, t.dispatch_at, t.available_at, t.task_id, t.fairness_
 
 
 class _KeysWithTasks(NamedTuple):
-    first: FirstKeys
+    first: FirstKeys  # the backlogs whose turn is next, and the first tasks without a key
     contenders: list[Contender]
     tasks: dict[Key, list[Candidate]]
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the candidates of all the claim's queues that have fairness keys."""
     reads = []
     for queue_id in sorted(capacity.fairness.queues):
         own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
@@ -82,6 +83,7 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
+    """Returns a copy of `capacity` that also has room for the spares."""
     # Urgent and normal tasks may be locked separately, and then each need spares.
     has_urgent_limit = 0 < capacity.urgent_left < capacity.remaining
     sets_of_spares = 2 if has_urgent_limit else 1
@@ -100,8 +102,9 @@ def _read_keys_and_tasks(
 ) -> Read[_KeysWithTasks]:
     """Reads the keys whose turn is next, and their first tasks.
 
-    If some rows are useless, the row limit may have cut off a key that deserves a slot, so the read is repeated. A
-    *stale* row is stored as open, but is closed or has no task.
+    The query returns a limited number of backlog rows. If some are useless, a key that deserves a slot may have been
+    cut off, so the read is repeated. A row is useless if its key's limits allow no task of it, or if it is *stale*: it
+    is stored as open, but its key is closed or has no task.
     """
     tx = ledger.tx
     skipped: set[tuple[str, Group]] = set()
@@ -114,7 +117,7 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        # `_read_tasks` needs its second read only for spares, because `tasks_per_backlog` covers the claim itself.
+        # `tasks_per_backlog` covers the claim itself. Only with spares is it worth topping up a tier that falls short.
         per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
@@ -124,7 +127,7 @@ def _read_keys_and_tasks(
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True  # The flush will correct the key's rows.
             skipped.add((backlog.key, backlog.group))
         if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, with_spares.remaining, extra_rows):
-            extra_rows += 2 * len(usable)
+            extra_rows += 2 * len(usable)  # The next read takes about three times as many rows.
         elif not stale:
             break
     else:  # Every read was incomplete, so the next claim continues the search.
@@ -184,7 +187,8 @@ def _read_tasks(
 ) -> Read[tuple[dict[Key, list[Candidate]], list[Backlog]]]:
     """Returns the first untried tasks of each key, and the backlogs that have none.
 
-    If a tier yields fewer than `per_tier`, a second read takes more from the keys that have not run out.
+    `wanted` says how many tasks to read from each backlog. If a tier then has fewer than `per_tier`, a second query
+    takes more from the backlogs that have not run out.
     """
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
@@ -211,6 +215,7 @@ def _read_tasks(
 
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
+    """Notes in `capacity` which keys have scarce starts, and when a closed key opens."""
     for backlog in first.backlogs:
         if is_scarce(backlog.gate, capacity.remaining):
             capacity.limits.scarce_keys.add((queue_id, backlog.key))  # Its tasks must not wait for a slot as RUNNING.
@@ -227,7 +232,8 @@ def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Count
         if budget is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
-                # If reserved tasks need all the starts, the next depends on when they start, which no hint announces.
+                # There is no `next_start_at` if reserved tasks need all the starts. No hint announces their starts, so
+                # the claim is repeated after one interval of the rate.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)
 
 
@@ -238,7 +244,9 @@ class KeyTask(NamedTuple):
 
 
 def _read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
-    # The cheaper query reads one task, and joins the backlog's row, so that row must have been written.
+    """Reads the given number of tasks from the start of each backlog."""
+    # `_single_query` is cheaper, but reads only one task. It joins the backlog's row, so that row must be stored
+    # already.
     single: list[int] = []
     several: list[tuple[Backlog, int]] = []
     for backlog, count in wanted:

@@ -1,10 +1,10 @@
 """Reads the limits, pauses and holds that decide whether a queue's tasks may be claimed or started, without locks.
 
-The pause of a handler changes no task. The claim index, resource keys and fairness keys all group waiting tasks by
-handler, so a claim only leaves out the paused groups, and their tasks delay no others.
+What is read may be out of date. The final decision is made by the UPDATE of each counter, whose condition checks the
+limit again. A count with a limit is never split into count parts, so the column `running` has all of it.
 
-What is read may be out of date, so the guarded updates of the counters make the final decision. A count with a limit
-is never split into count parts, so the column `running` has all of it.
+A handler can be paused too, which changes no task. Claims look up waiting tasks by handler, so they just leave out the
+paused ones, whose tasks then delay no others.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,6 +24,7 @@ PAUSED_HANDLERS_JOIN_SQL: Final = (
 
 _JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {PAUSED_HANDLERS_JOIN_SQL}"
 
+# The columns of a gate. `start_level` is what its budget had left at `start_level_at`.
 _COLUMNS = ("max_running", "running", "start_rate_starts", "start_rate_per_ms", "start_level", "start_level_at")
 
 GATE_COLUMNS = ", ".join(f"{alias}.{column}" for alias in ("q", "a") for column in _COLUMNS)
@@ -47,7 +48,7 @@ class QueueLimits(NamedTuple):
     has_key_limits: bool  # whether any fairness key has a limit, a pause or a hold
     queue: Gate
     application: Gate
-    paused_handlers: set[int]
+    paused_handlers: set[int]  # the `handler_ref`, or ID, of each version of a paused handler
     held_until: int | None
 
 
@@ -137,5 +138,9 @@ def _gate(max_running: int | None, running: int, *start_rate: Any) -> Gate:
 
 
 def is_scarce(gate: Gate | key_gates.KeyGate, wanted: int) -> bool:
+    """Whether other workers may have to wait for the permits or starts that a claim of `wanted` tasks takes.
+
+    A worker must not keep such tasks in its reserve.
+    """
     is_nearly_full = gate.max_running is not None and gate.max_running - gate.running < wanted + _SPARE_PERMITS
     return is_nearly_full or gate.budget is not None

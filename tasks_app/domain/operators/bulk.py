@@ -236,7 +236,7 @@ def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[
 
 
 def get(operator: Operator, bulk_id: str) -> Progress:
-    """Checks the operator's permission and tenants."""
+    """Returns the operation's progress, after checking the operator's permission and tenants."""
     keys = BulkOperation.objects.filter(pk=bulk_id).values_list("form_key", flat=True)
     progress = progress_of(first_or_not_found(keys, "no such bulk operation"))
     operator.require(RIGHTS[BulkVerb(progress.operation.verb)])
@@ -263,7 +263,7 @@ def _items(part: BulkOperation) -> list[_Item]:
 def results_of(
     progress: Progress, *, only_refused: bool = False, offset: int = 0, limit: int = SELECTED_MAX
 ) -> dict[str, Result | None]:
-    """A task that has not been tried has the result None."""
+    """Returns a page of results, by task ID. A task that has not been tried has the result None."""
     page: list[tuple[str, Result | None]] = []
     for part in progress.parts:
         size = part.refused if only_refused else part.selected
@@ -301,11 +301,12 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
     the tasks whose end would let another start, and `run` cancels them afterwards.
     """
     for part in progress.parts:
-        if part.first_pass == part.selected:
+        if part.first_pass == part.selected:  # `first_pass` counts the tasks that the pass has handled.
             continue
         position = part.first_pass
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
             results, cancellations = _apply(part, namespace_id, items, actor, is_over, is_final=False)
+            # The position advances only up to the first task whose cancel is unfinished.
             handled = len(cancellations.leading([item.task_id for item in items]))
             position += handled
             if cancellations.outcomes:
@@ -338,7 +339,10 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, Sequence[_Item]]]:
 def _apply(
     part: BulkOperation, namespace_id: str, items: Sequence[_Item], actor: Actor, is_over: IsOver, *, is_final: bool
 ) -> tuple[dict[str, Result], Cancellations]:
-    """Runs one batch. `is_final` is False in a cancellation's first pass."""
+    """Runs one batch, and returns the results that are final.
+
+    `is_final` is False in a cancellation's first pass, which defers the tasks whose end would let another start.
+    """
     selection = {} if is_over() else {item.task_id: item.revision for item in items}
     # `get` has checked the operator's permission, so the action runs with full access to the namespace.
     report = bulk_actions.run(operator_of(namespace_id), _verb(part, actor, is_final), selection, is_over=is_over)
@@ -354,6 +358,7 @@ def _verb(part: BulkOperation, actor: Actor, is_final: bool) -> bulk_actions.Ver
             scope = Scope.TREE if part.children else Scope.TASK
             return bulk_actions.Cancel(Cancel(actor, part.reason, scope, is_final=is_final))
         case BulkVerb.REPLAY:
+            # A replay's idempotency key is this prefix and the task's ID, so a repeated batch creates no second replay.
             return bulk_actions.Replay(actor, part.reason, f"{part.bulk_id}-", part.priority)
         case BulkVerb.RUN_NOW:
             return bulk_actions.RunNow(actor, part.reason)
@@ -379,7 +384,7 @@ def _stored(part: BulkOperation, result: bulk_actions.Result) -> Result:
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:
-    """The first result of a task is kept, so that concurrent or repeated runs agree."""
+    """Adds a batch's results to its part. A task's first result is kept, so that concurrent or repeated runs agree."""
 
     def run(tx: Tx) -> None:
         row = BulkOperation.objects.filter(pk=part_id)

@@ -59,7 +59,7 @@ def disable(user: Any, *, actor: Actor) -> bool:
 
 
 def _end_sessions(user: Any) -> None:
-    """Whoever has a session may lack the new factor."""
+    """Logs the user out everywhere, because whoever has a session may lack the new factor."""
     live = Session.objects.filter(expire_date__gt=timezone.now())
     keys = [session.pk for session in live if session.get_decoded().get(SESSION_KEY) == str(user.pk)]
     Session.objects.filter(pk__in=keys).delete()

@@ -3,7 +3,7 @@
 Cron expressions (see `tasks_app.contract.cron`) are evaluated in a time zone:
 - A local time that does not exist (clocks go forward) fires once, after the gap.
 - A local time that occurs twice (clocks go back) fires once, at the first occurrence.
-- If the minute or hour field begins with `*`, every instant whose local time matches fires.
+- Neither rule applies if the minute or hour field begins with `*`. Every instant whose local time matches then fires.
 
 Intervals are measured from the anchor, and the first firing is one interval after it.
 """
@@ -56,7 +56,7 @@ class Cron:
         return to_datetime(at).astimezone(cron.time_zone(self.timezone))
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
-        """This ends when there is no fire time within 50 years."""
+        """Yields the later fire times, until there is none within 50 years. Only an interval needs `anchor`."""
         last = after
         for at in self._moments_after(after):
             # During a repeated hour, the next local time can map to an instant that has already passed.
@@ -142,7 +142,10 @@ class Due:
 
 
 def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
-    """A fire time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule."""
+    """Splits the fire times from `next_fire_at` until now into those to fire and those that are missed.
+
+    A time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule.
+    """
     times: list[int] = []
     following: int | None = None
     for at in itertools.chain([next_fire_at], timing.schedule.times_after(next_fire_at, anchor=anchor)):

@@ -27,12 +27,12 @@ from tasks_app.models import Application, Attempt, Child, HandlerPause, Queue, T
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
 
 AHEAD_MAX: Final = 1000
-HOLDERS_MAX: Final = 10
+HOLDERS_MAX: Final = 10  # the most tasks that a reason names
 _HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_continues")
 
 
 class Reason(Enum):
-    """They are checked in this order."""
+    """The reasons, in the order in which they are checked."""
 
     SEQUENCE = "SEQUENCE"  # An earlier task of its sequence comes first.
     WAITS = "WAITS"  # It has suspended itself until a time, a signal or the end of its children.
@@ -76,6 +76,8 @@ class Worker:
 
 @dataclass(frozen=True, slots=True)
 class ClaimConditions:
+    """What `by_conditions` needs besides the task's own rows."""
+
     now_us: int
     pause: HandlerPause | None
     key_gate: KeyGate | None
@@ -222,12 +224,13 @@ def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
 
 
 def _is_snoozed(task: Task) -> bool:
-    """A snooze writes a wait row, so a task without one needs no query."""
+    """Whether the last attempt ended in a snooze. That writes a wait row, so a task without one needs no query."""
     snooze = Attempt.objects.filter(task=task, number=task.attempts, snoozed_until__isnull=False)
     return hasattr(task, "wait") and snooze.exists()
 
 
 def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
+    """Returns the `detail` of a suspended task: the time, signals and children that it waits for."""
     detail: dict[str, Any] = {}
     if wait.until is not None:
         # A postponed or throttled task resumes later than it asked to.
@@ -360,7 +363,7 @@ def _ahead(tx: Tx, task: Task) -> int:
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
     total = 0
     paused = queue_limits.paused_handlers_in(tx, task.queue_id)
-    for lane in (Lane.OPEN, Lane.KEYED):
+    for lane in (Lane.OPEN, Lane.KEYED):  # the claimable lanes: without a resource key, and with a free permit
         prefix = [task.queue_id, TaskState.READY.value, *key_params, lane.value]
         handler_ref = 0
         while total <= AHEAD_MAX:

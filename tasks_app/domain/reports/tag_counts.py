@@ -34,7 +34,7 @@ _STATE_OF_KIND: Final = {_RETRYING: TaskState.SCHEDULED}
 
 class Count(NamedTuple):
     tasks: int
-    is_minimum: bool
+    is_minimum: bool  # Counting stopped at a limit, so there may be more.
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +50,11 @@ class TagCounts:
 
 
 def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
-    """Pass only the namespaces that have the tag, because they share the limits."""
+    """Counts the tag's tasks. Pass only the namespaces that have the tag, because they share the limits."""
     shares = max(1, len(namespace_ids))
     entries_max, inspected_max = ENTRIES_MAX // shares, INSPECTED_MAX // shares
     with reading() as tx:
+        # One more row shows whether the limit was exceeded.
         index_counts = _count_entries(tx, _seeks_of_all_tasks(namespace_ids, tag), entries_max + 1)
         inspection_counts = _inspect(tx, _seeks_of_failed_and_unfinished(namespace_ids, tag), inspected_max)
 

@@ -1,7 +1,7 @@
 """Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, with their events, audit entries and generated keys.
 
-Rows whose period the operator has set explicitly keep that period. The only row of `ShortHistory` records how far early
-deletion has got.
+Rows whose period the operator has set explicitly keep that period, which `has_short_history` tests. The model
+`ShortHistory` is something else: its only row records how far early deletion has got.
 
 An idempotency record normally outlasts its task, in case the caller repeats its key. But no later call will use a key
 that the SDK generated, so its record can go with the task:
@@ -47,7 +47,8 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     days = succeeded_days()
     if days is None:
         return Found([], continue_after=None)
-    # Tasks that are past the general period too are left to `old_tasks.find_tasks`.
+    # Tasks that are also past the period of all tasks are left to `old_tasks.find_tasks`. `assumed_now` gives the time
+    # for which `cutoff` was computed.
     tasks_cutoff = assumed_now(cutoff, days) - settings.ORBIT.retain_tasks_days * US_PER_DAY
     columns = "state, finished_at, parent_task_id"
     rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -64,7 +65,7 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the tasks that show retention to be behind.
+    """Finds expired tasks for the check of whether retention is behind, which reads only the first rows.
 
     It starts after the newest succeeded task that was deleted, because the table begins with weeks of failed tasks.
     """
@@ -73,6 +74,7 @@ def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
+    # This takes the tasks out of their trees, and leaves out those that cannot be deleted yet.
     tasks = old_tasks.detach(tx, [ExpiredTask(*row) for row in rows])
     if not tasks:
         return 0
@@ -105,7 +107,7 @@ def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) ->
 
 
 def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> list[str]:
-    """A parent that has not succeeded may read their results again."""
+    """Returns the tasks whose parent is unfinished, unsuccessful or recent, and so may read their results again."""
     parents = with_ids(Task, set(parent_by_task.values()) - {None})
     remaining_parent_ids = set(
         parents.exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff).values_list("pk", flat=True)
@@ -114,7 +116,7 @@ def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> li
 
 
 def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:
-    """An operator may look for the parent of a child that has not succeeded."""
+    """Returns the tasks with a child that has not expired, because an operator may look for its parent."""
     rows = tx.rows(
         f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"
         f" WHERE c.parent_id IN ({dialect.placeholders(task_ids)}) AND ({_IS_LIVE})",
@@ -142,7 +144,7 @@ def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
 
 
 def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
-    """Also records the events as deleted, for the readers of the feed."""
+    """Returns the DELETEs for the tasks' events and audit entries, and tells the feed that the events are gone."""
     of_tasks = f"IN ({dialect.placeholders(task_ids)})"
     events_by_task = f"orbit_event{tx.dialect.force_index('event_of_task')}"
     entries_by_object = f"orbit_audit_entry{tx.dialect.force_index('audit_of_object')}"
@@ -172,7 +174,7 @@ def _audit_entries(task_ids: Collection[str]) -> QuerySet[AuditEntry]:
 
 
 def succeeded_days() -> int | None:
-    """None means that succeeded tasks are kept like all others."""
+    """Returns how long succeeded tasks are kept, or None if they are kept like all others."""
     config = settings.ORBIT
     if config.retain_succeeded_days is not None:
         return int(config.retain_succeeded_days)
@@ -185,12 +187,12 @@ def succeeded_days() -> int | None:
 
 
 def generated_key_days() -> int | None:
-    """None means that generated keys are kept like all others."""
+    """Returns how long generated keys are kept, or None if they are kept like all others."""
     return None if has_short_history("retain_receipts_days") else succeeded_days()
 
 
 def has_short_history(*setting_names: str) -> bool:
-    """Whether the operator has set any of these periods explicitly. This is unrelated to the model `ShortHistory`."""
+    """Whether the operator has set any of these periods explicitly."""
     return any(name in settings.ORBIT.given for name in setting_names)
 
 
@@ -204,7 +206,7 @@ def deleted_until() -> str:
 
 
 def note_deleted(task_id: str) -> None:
-    """Call it in the transaction that deletes the task or its key."""
+    """Raises `deleted_until` to this ID. Call it in the transaction that deletes the task or its key."""
     if not ShortHistory.objects.exists():
         ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
     ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)
@@ -225,10 +227,10 @@ def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def release_generated_keys(principal: Principal, keys: Sequence[str]) -> Release:
-    """Returns the keys of a relay's sent entries whose tasks were deleted early, and deletes their records.
+    """Returns those keys of a relay's sent entries whose tasks were deleted early, so that it deletes the entries.
 
-    The relay then deletes those entries. A key without a record is left out: a restore may have lost its task, and
-    `orbit_recover` then needs the entry.
+    The records of the generated ones are deleted here. A key without a record is left out: a restore may have lost its
+    task, and `orbit_recover` then needs the entry.
     """
     days = succeeded_days()
     if days is None or not keys:

@@ -2,7 +2,7 @@
 
 `walk` runs a query in chunks of a table, and fills its first two `%s` with each chunk's range of IDs.
 
-The check `receipts` reads idempotency records. A task's *place* is its row in its sequence, and `KEEPS_PLACE_SQL` tests
+A *receipt* is an idempotency record here. A task's *place* is its row in its sequence, and `KEEPS_PLACE_SQL` tests
 whether it should have one.
 """
 
@@ -80,8 +80,8 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 def leases() -> Iterator[Finding]:
     """Checks that a lease ends by `stop_by`, the time limit plus a grace period.
 
-    A task with `TaskRow.keeps_place`, which is not `KEEPS_PLACE_SQL`, is exempt. It stays RUNNING for as long as its
-    code runs, for example so that no task with the same key starts beside it.
+    A task is exempt if it stays RUNNING for as long as its code runs, for example so that no task with the same key
+    starts beside it. `TaskRow.keeps_place` tests that, and is a different test from `KEEPS_PLACE_SQL`.
     """
     rows = walk(
         f"SELECT {TASK_COLUMNS},"
@@ -170,6 +170,7 @@ def revisions() -> Iterator[Finding]:
 
 
 def receipts() -> Iterator[Finding]:
+    """Checks that each receipt's task exists with its event and audit entry, unless retention may have deleted them."""
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
     audit_from = submissions_audited_from()
@@ -250,7 +251,10 @@ class _Waiter(NamedTuple):
 
 
 def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
-    """One statement reads the last claimable task and the first blocked one, so that both are from one snapshot."""
+    """Describes a blocked task that should be claimed before a claimable one, if there is one.
+
+    One statement reads the last claimable task and the first blocked one, so that both are from one snapshot.
+    """
     select = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
         " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref WHERE t.resource_ref = %s AND t.state = 'READY'"

@@ -74,7 +74,10 @@ class Activity:
 
 
 def wait_kind_of_old_worker(result: str | None) -> str | None:
-    """Return the kind of wait that an SDK before 2.0 has put into a deadline's UTC offset, if the result is one."""
+    """Return the kind of wait if `result` is a deadline from an SDK before 2.0.
+
+    Such an SDK marked a signal wait with the UTC offset -00:01, and a sleep with -00:00.
+    """
     deadline = _OLD_DEADLINE.fullmatch(result or "")
     if deadline is None:
         return None
@@ -106,6 +109,7 @@ def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list
     records = {step.name: step for step in steps}
     handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
     all_activities = [_activity(step, records, awaited_signals) for step in handler_records]
+    # A record that ends another activity, such as "NAME:over", is not an activity of its own.
     endings = {
         activity.last.name
         for activity in all_activities
@@ -226,7 +230,7 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Activity | None:
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
     """Returns the parsed result if it may be that of a sleep, signal wait or gather, or else {}."""
-    if step.begun_at is not None:
+    if step.begun_at is not None:  # Only a once-only step has it.
         return {}
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):

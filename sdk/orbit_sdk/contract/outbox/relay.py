@@ -3,8 +3,8 @@
 An entry stays PENDING until its outcome is known, and Orbit answers a repeat with the original receipt. So several
 relays can send one entry. No transaction is open during a request.
 
-A backlog is sent by priority, but every fourth batch goes by age, so that no entry starves. The relay keeps only two
-orders: that of a sequence, and that of a cancel and a later call which could merge with its task.
+A backlog is sent by priority, but every fourth batch goes by age, so that no entry starves. The relay preserves the
+order only within a sequence, and between a cancel and a later call which could merge with the canceled task.
 """
 
 import itertools
@@ -31,10 +31,10 @@ ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batche
 
 @dataclass
 class RoundResult:
-    seen: int = 0
+    seen: int = 0  # the entries and commands that the round has taken up
     sent: int = 0
     refused: int = 0
-    later: int = 0
+    later: int = 0  # those that must be sent again
     may_have_more: bool = field(default=False, compare=False, repr=False)
     has_more_to_erase: bool = field(default=False, compare=False, repr=False)
     has_open_cancels: bool = field(default=False, compare=False, repr=False)  # Some cancels are only partly done.
@@ -68,6 +68,7 @@ class Rounds:
         statuses = Counter(status_by_id.values())
         result = RoundResult(seen=len(batch), is_retry=bool(batch) and all(entry.attempts for entry in batch))
         result.add(statuses)
+        # Fewer statuses than entries means that some due entries were not tried.
         result.may_have_more = work.has_commands or statuses.total() < len(work.entries)
         if work.has_commands and not self._orbit.is_unreachable:
             statuses = self._commands.deliver_due()
@@ -78,6 +79,7 @@ class Rounds:
         return result
 
     def _find_work(self) -> Work:
+        """Read the due work. If it fills a batch, read it again as a backlog, in the next of `ORDERS`."""
         order = next(self._orders)
         work = None if self._has_backlog else self._table.find_work(self._batch)
         if work is None or len(work.entries) == self._batch:
@@ -89,7 +91,9 @@ class Rounds:
         return work
 
     def _batch_of(self, work: Work) -> list[Entry]:
+        """Return the entries for the next HTTP request, as many as its size limit allows."""
         entries = work.entries
+        # In a backlog with several queues or fairness keys, those take turns in a part of each batch.
         if work.has_keys and len(entries) == self._batch:
             entries = self._rotation.share(entries)
         fitting = self._table.first_that_fit(entries)
@@ -120,6 +124,7 @@ class Rounds:
         statuses: dict[int, str] = {}
         changes: dict[int, Changes] = {}
         for entry, answer in zip(entries, self._orbit.deliver(self._table.outbox_id, rows), strict=True):
+            # An entry that has to follow an unfinished one does not count as tried, so its row stays unchanged.
             must_wait = answer.status == Status.WAITING or self._sequences.must_wait(entry.id)
             if not answer.is_final:
                 self._sequences.stop_at(entry.id)
@@ -142,6 +147,7 @@ class Rounds:
         return Row(members, entry.request)
 
     def _changes(self, entry: Entry, answer: Answer) -> Changes:
+        """Return the columns to update in the entry's row, and report a refusal or a long delay."""
         error: Changes = {"error_code": answer.code[:64], "error_message": answer.message}
         if answer.status == Status.DONE:
             return {"state": "SENT", "task_id": answer.task_id, **error}

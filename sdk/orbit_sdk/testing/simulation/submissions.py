@@ -46,7 +46,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """Check `document`, which may have numbers as `Literal` text, and add the defaults."""
+    """Return the submission for `document`, or raise Refused. Its numbers may be unparsed text (`Literal`)."""
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
         request = decode(encode(declared).decode(), TaskRequest)
@@ -83,7 +83,7 @@ def check_name(text: object, field: str) -> None:
 
 
 def digest_of(submission: dict[str, Any]) -> bytes:
-    """Return what is compared when an idempotency key is used again."""
+    """Return what is compared to tell a repeat of an idempotency key from a conflict."""
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
@@ -92,7 +92,10 @@ def digest_of(submission: dict[str, Any]) -> bytes:
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
-    """Digest each option separately, so that a conflict can name those that differ."""
+    """Return a digest with a part for each option, so that a conflict can name those that differ.
+
+    Only a call of a Django task or an App task has one, unless it is a child.
+    """
     payload = submission["payload"]
     if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
         return None
@@ -103,6 +106,7 @@ def call_digest_of(submission: dict[str, Any]) -> str | None:
 def integers(
     document: Mapping[str, Any], ranges: dict[str, tuple[int, int]], *, inside: str = ""
 ) -> dict[str, int | None]:
+    """Check the members that `ranges` names, and return them. `inside` is a prefix for their names in errors."""
     checked_values: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
         low, high = ranges[name]
@@ -190,6 +194,7 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
+    """Return the document with which `source` is replayed."""
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:

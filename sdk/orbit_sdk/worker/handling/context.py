@@ -78,17 +78,17 @@ class Context:
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
-        self._steps: Steps | None = None
+        self._steps: Steps | None = None  # None unless the handler has `steps=True`
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
-        self._step_values = StepValues
+        self._step_values = StepValues  # converts steps' results to JSON and back
         self._step_retry: RetryPolicy | None = None
         self._retry_on: tuple[type[BaseException], ...] | None = None
         self._coroutine_steps = CoroutineSteps()
         # The functions that convert children's results, by handler and version.
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
-        self._cancelled: threading.Event | None = None
-        self._cancellation = Cancellation()
+        self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
+        self._cancellation = Cancellation()  # decides which operations may still begin after a cancel
         self._child_keys = ChildKeys(task.task_id)
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
         # The handler of a child that `gather` has not received yet, for a warning if the task succeeds without it.
@@ -255,6 +255,7 @@ class Context:
         return StepRunner(partial(self._step, StepOptions(once, refused, atomic, reconcile, reconcile_after, retry)))
 
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
+        """Apply the options to the function, and run it as a step."""
         steps = self._require_steps()
         if isinstance(name, str) and name in steps.done:
             self._ungathered = None  # No warning: the skipped function may have gathered the child.
@@ -349,6 +350,7 @@ class Context:
         return self._coroutine_steps.track(work)
 
     async def _await_handler[T](self, handler: Awaitable[T]) -> T:
+        """Await an async handler and its outstanding steps. Return its result, or raise what ends the attempt."""
         try:
             with self._child_keys.in_handler(), self._cancellation.in_event_loop():
                 result = await (handler if self._steps is None else self._steps.await_handler(handler))

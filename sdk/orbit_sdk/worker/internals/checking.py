@@ -18,6 +18,8 @@ ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
 
 
 class Names(NamedTuple):
+    """The attributes that the SDK needs of one module or class."""
+
     owner: str  # "module" or "module:name"
     attributes: tuple[str, ...]
     instance: Callable[[Any], object] | None = None  # builds an instance, if only instances have the attributes

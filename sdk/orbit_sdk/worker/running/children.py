@@ -23,7 +23,7 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
 _POLL_SECONDS = 0.05
-_STATUS_SECONDS = 5.0
+_STATUS_SECONDS = 5.0  # how long to wait for the exit status of a killed child
 
 
 class Process(Protocol):
@@ -115,13 +115,13 @@ class Child:
 
             if self._pipe.poll(_POLL_SECONDS):
                 match self._pipe.recv():
-                    case Report() as report:
+                    case Report() as report:  # The job and its cleanup have ended.
                         return report
-                    case Outcome() as outcome:
+                    case Outcome() as outcome:  # The outcome is known, but the cleanup is still to come.
                         on_outcome(outcome)
                     case SetOverseer() as change:
                         overseer = change.overseer
-                    case Spent():
+                    case Spent():  # The child has reached a limit, and must be replaced.
                         self.is_spent = True
                     case str(text):
                         context._write_log(text)
@@ -164,7 +164,10 @@ class Child:
             self._pipe.send(None)
 
     def end(self, *, timeout: float = 1.0, spares_descendants: bool = False) -> None:
-        """Wait for the exit, and then kill what is left of the child's process group."""
+        """Wait for the exit, and then kill what is left of the child's process group.
+
+        With `spares_descendants`, nothing is killed if the child has exited cleanly.
+        """
         deadline = elapsed() + timeout
         with suppress(OSError):
             # The pipe becomes readable when the child exits. Unlike `join`, this works even if the template has died.

@@ -11,8 +11,8 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, LeaseClock, elapsed
 
 GRACE_SECONDS = 5.0  # A handler is stuck if it still runs this long after its attempt has ended.
-AFTER_TIMEOUT_SECONDS = 60.0
-# A deadline says nothing about how long the function takes, and it may have started just before it.
+AFTER_TIMEOUT_SECONDS = 60.0  # A stuck handler is hopeless this long after its timeout.
+# The wait after a deadline is longer, because the function may have started just before it.
 AFTER_DEADLINE_SECONDS = 600.0
 
 WAIT_SECONDS = 1.0  # An outcome waits this long for its observers.
@@ -27,7 +27,7 @@ class WorkerStuck(OrbitError):
 
 
 class StuckHandlers:
-    """Watches the handlers that were cancelled."""
+    """Watches the handlers that were cancelled, to find those that do not stop."""
 
     def __init__(self) -> None:
         # The value is when the attempt was found lost or timed out, if it has been.
@@ -65,10 +65,12 @@ class StuckHandlers:
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:
-                # A lease that has expired only by the worker's clock is not `lost`: the server may accept the result.
+                # An attempt whose lease has expired only by the worker's clock has not ended, because the server may
+                # still accept its result.
                 has_ended = (attempt.lost and not attempt.outlives_lease) or now >= attempt.hard_deadline
                 if has_ended:
                     self._watched[attempt] = now
+            # After a timeout, the grace period is only OVERDUE_SECONDS.
             elif now >= min(ended_at + GRACE_SECONDS, attempt.hard_deadline + OVERDUE_SECONDS):
                 del self._watched[attempt]
                 self._stuck.add(attempt)
@@ -86,18 +88,23 @@ class LingeringAttempts:
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
         self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}  # with the time at which to report it
-        self._reported_at: dict[Attempt, float] = {}
+        self._reported_at: dict[Attempt, float] = {}  # those that were reported, and so linger
 
     def __len__(self) -> int:
         return len(self._reported_at)
 
     def note_outcome(self, attempt: Attempt, outcome: KnownOutcome, has_receivers: bool) -> None:
+        """Keep a handler's outcome, to report it if the observers take too long.
+
+        `has_receivers` means that Django signal receivers are among them.
+        """
         due_at = elapsed() + WAIT_SECONDS
         if has_receivers:
             due_at = max(due_at, min(elapsed() + RECEIVERS_SECONDS, self._leases.time_limit(attempt)))
         self._known.setdefault(attempt, (due_at, outcome))
 
     def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:
+        """Return the outcomes that must not wait for their observers any longer, and count them as reported."""
         due = []
         for attempt, (due_at, outcome) in self._known.copy().items():
             latest = min(attempt.lease_ends_at, drain_ends_at) - REPORT_SECONDS

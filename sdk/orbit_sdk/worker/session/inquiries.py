@@ -30,10 +30,10 @@ class Inquiries:
     def __init__(self, requests: Requests, log_event: Callable[..., None]) -> None:
         self._requests = requests
         self._log_event = log_event
-        self.are_due = False
+        self.are_due = False  # The server has said that it has inquiries for this worker.
         self.taken: deque[Inquiry] = deque()
         self._is_asking = False
-        # When each call becomes slow. Only these count against CALLS_MAX.
+        # The calls of reconcile functions that are not slow yet, with the time at which each will be.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
         self._unsent: deque[Inquiry] = deque()
@@ -55,6 +55,7 @@ class Inquiries:
         self._unsent.append(inquiry)
 
     def frames(self, *, may_take: bool) -> list[str]:
+        """Return the answers to send. With `may_take`, also ask for another inquiry if there is room for it."""
         frames = []
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()

@@ -36,7 +36,7 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 _REPORTER = Path(__file__).with_name("exit_reporter.py")
 _WAITER = Path(__file__).with_name("exit_waiter.py")
 
-EXIT_SECONDS = 5.0
+EXIT_SECONDS = 5.0  # how long the exit may take, once it has stopped waiting for leftovers
 JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
 
 
@@ -68,7 +68,7 @@ class ProcessExit:
             "credentials": {"url": credentials.url, "token": credentials.token, "use_proxy": credentials.use_proxy},
             "messages": messages,
             "lease_seconds": protocol.leases.lease_seconds,
-            "orphans": reaper_arguments(),
+            "orphans": reaper_arguments(),  # identifies the subprocesses that tasks have left running
         }
         with errors_printed("starting the process that reports unfinished tasks"):
             self._reporters = [*self._running_reporters(), _start_reporter(json.dumps(instructions))]

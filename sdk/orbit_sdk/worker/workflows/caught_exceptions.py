@@ -27,8 +27,8 @@ class _StepException:
     record_name: str
     error: Exception
     outer_step: str | None
-    # The other branches that run the same function. They never see this exception, so their progress does not record
-    # it.
+    # The other branches that run the same function. They never see this exception, so it does not count as caught when
+    # they continue.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
     commit: Future[None] | None = None  # None unless this attempt wrote the record.
@@ -50,7 +50,7 @@ class CaughtExceptions:
         self._done = done
         self._write = write
         self._raised: list[_StepException] = []
-        self._numbers: Counter[str] = Counter()
+        self._numbers: Counter[str] = Counter()  # how many exceptions of each step this attempt has passed
         self._failures_in_a_row: list[_StepException] = []  # since a step last succeeded
         self._lock = threading.Lock()
 
@@ -82,7 +82,10 @@ class CaughtExceptions:
                 self._numbers[step] += 1
 
     def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
-        """Record the exceptions that the task has caught. The caller must wait for the returned commits first."""
+        """Record the exceptions that the task has caught, because it now begins an operation.
+
+        `step` is the operation's name if it is a step. The caller must wait for the returned commits before it goes on.
+        """
         with self._lock:
             visible_to_branch = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
             for raised in visible_to_branch:
@@ -115,9 +118,9 @@ class CaughtExceptions:
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
         """Release the exceptions that led to `error`, which ends `outer_step` or the attempt, and return the commits.
 
-        Its causes are released. So are the exceptions being handled and those of a retry loop that gave up, unless the
-        task has since done other work, which may rely on the failure. A copy that `may_diverge` stays, because
-        its missing data may have caused `error`.
+        The causes of `error` are released. So are the exceptions that were being handled when it was raised, and those
+        of a retry loop that gave up, but only if the task has since done no other work, which may rely on the failure.
+        A copy that `may_diverge` stays, because its missing data may have caused `error`.
         """
         with self._lock:
             cause_ids = _chain(error, "__cause__")

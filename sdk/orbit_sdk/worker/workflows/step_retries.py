@@ -25,13 +25,13 @@ _JITTER_RATIO = 0.2  # It only shortens a backoff, so that a test can advance it
 
 @dataclass(frozen=True, slots=True)
 class StepRetry:
-    """`is_default` means that the policy is the task's `step_retry`."""
+    """The rules for retrying one step. `is_default` means that the policy is the task's `step_retry`."""
 
     ctx: Caller
     policy: RetryPolicy
     is_default: bool
     retry_on: tuple[type[BaseException], ...] | None
-    may_run_at: Callable[[datetime], bool]
+    may_run_at: Callable[[datetime], bool]  # whether the task allows another try at that time
 
     @property
     def tries_max(self) -> int:
@@ -63,6 +63,8 @@ class StepRetry:
 
 
 class Tries:
+    """Counts the failed tries of a task's steps in its journal, and keeps this attempt's backoffs."""
+
     def __init__(self, journal: Journal, now: Callable[[], datetime]) -> None:
         # The errors of steps that get no further try. If the task fails with one, the task is not retried either.
         self.final_errors: list[Exception] = []
@@ -91,7 +93,7 @@ class Tries:
         is_used_up = tries >= retry.tries_max or (retry.is_default and self.is_final(error))
         if is_used_up or not retry.applies_to(error) or not retry.may_run_at(due_at):
             self.final_errors.append(error)
-            # The count starts over if the step is called again.
+            # LAST_TRY ends the series of tries, so that the count starts over if the step is called again.
             if tries > 1:
                 yield from self._journal.record_if_it_fits(record_name, step_codec.LAST_TRY)
             return

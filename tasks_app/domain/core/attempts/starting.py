@@ -53,8 +53,8 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads limits and credentials in the same round trip.
 
-    A claim in this transaction adds `claim_queries`: the query for its limits, and then its reads of the index, whose
-    results become `claim_rows`.
+    Without `wait`, tasks that another transaction has locked are skipped. A claim in this transaction passes
+    `claim_queries`. The first of those reads its limits, and the others read the claim index, for `claim_rows`.
     """
     if not items:
         return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
@@ -63,7 +63,7 @@ def lock_and_authorize(
     queries = [queue_limits.of_tasks_query(tx, task_ids)]
     queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
     claim_index_reads = claim_queries[1:]  # Limits are read for the starts anyway.
-    # `by_queue` sets the transaction's clock from the rows of the limits.
+    # The query for the limits also reads the clock, and `by_queue` sets the transaction's time from it.
     tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_index_reads])
     limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
@@ -94,14 +94,20 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 
 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
-    """A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED."""
+    """Starts the tasks that may start, and returns a result for each item.
+
+    A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED.
+    """
     steps = StartingSteps(ledger.tx, batch.tasks, items)
     results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in steps.too_large) for item in items]
     return steps.add_to(results)
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Returns None for a task with steps or a rate limit, whose start could delay or fail the finishes."""
+    """Starts the task in the transaction of a finish, or returns None if it needs a start of its own.
+
+    That is so for a task with steps or a rate limit, whose start could delay or fail the finishes.
+    """
     if _needs_separate_start(batch, item):
         return None
     return _start_one(ledger, batch, item, steps_fit=True)
@@ -136,7 +142,7 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)
         if row.fairness_key is not None and batch.limits.key_has_rate(row.queue_id, row.fairness_key):
-            ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
+            ledger.keys.of(row.queue_id, row.fairness_key).starts += 1  # The flush spends the key's budget.
         lease_until = move_to_running(ledger, row, item.starter)
         return Result(ref.attempt_id, answer, lease_until=lease_until)
     if answer is Answer.EXPIRED:
@@ -167,7 +173,10 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
 
 
 def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
-    """Returns when the worker must stop unless it renews the lease."""
+    """Begins the attempt, and returns when the worker must stop unless it renews the lease.
+
+    That time, `granted_until`, can precede the stored `lease_until` (see `TaskRow.keeps_place`).
+    """
     now_us, number = ledger.tx.now_us, row.attempts + 1
     row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
     lease_until = lease_end(row, now_us)

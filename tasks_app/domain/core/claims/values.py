@@ -56,8 +56,9 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 class UnsafeStarts:
     """Lets one claim make up to `limit` unsafe starts.
 
-    `tasks` collects every admitted task, even if its transaction is rolled back or its COMMIT gets no reply. The caller
-    must release those that the claim does not offer, because an expired lease would make them UNKNOWN.
+    `tasks` collects every admitted task, even if its transaction is rolled back or its COMMIT gets no reply. Such a
+    task may be RUNNING although no worker gets it, and would become UNKNOWN when its lease expires. So the caller must
+    release each one that the claim has not offered.
     """
 
     limit: int
@@ -74,24 +75,19 @@ class UnsafeStarts:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRequest:
-    """A session's request for up to `limit` tasks, of one queue (AGED) or of all its queues (STRICT).
-
-    At most `urgent_limit` may be urgent, so that slots stay free for the others. `starter` is set if the claim may
-    start tasks, and `starts_ahead` if they may still have to wait for a slot. The first `free_slots` tasks can run at
-    once. `slow_keys` has (queue, fairness key) pairs. A *speculative* claim expects no work.
-    """
+    """A session's request for up to `limit` tasks, of one queue (AGED) or of all its queues (STRICT)."""
 
     claimant: Claimant
     queue_ids: tuple[str, ...]
     limit: int
-    urgent_limit: int | None = None
+    urgent_limit: int | None = None  # how many may be urgent, so that slots stay free for the others
     allocate: Allocate = in_order
-    starter: Starter | None = None
-    starts_ahead: bool = False
+    starter: Starter | None = None  # set if the claim may start tasks, and not only reserve them
+    starts_ahead: bool = False  # whether it may also start tasks that still have to wait for a slot
     unsafe_starts: UnsafeStarts | None = None
-    free_slots: int = 0
-    slow_keys: frozenset[tuple[str, str | None]] = frozenset()
-    is_speculative: bool = False
+    free_slots: int = 0  # how many of the tasks can run at once
+    slow_keys: frozenset[tuple[str, str | None]] = frozenset()  # (queue, fairness key)
+    is_speculative: bool = False  # no work is expected
     share: Share | None = None
 
     @property
@@ -121,7 +117,7 @@ class ClaimOutcome:
     reason: EmptyReason | None = None  # ignore it if there are offers
     retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
     may_have_more: bool = False  # the search stopped early, so another claim may find tasks
-    needs_free_slot: bool = False
+    needs_free_slot: bool = False  # the claim stopped before a task of a slow key
     left_to_others: bool = False  # `share` has left some tasks to other workers
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
-    has_start_rate: bool = False  # the rates must be checked again before the commit
+    has_start_rate: bool = False  # a start rate applied, and must be checked again before the commit

@@ -59,7 +59,11 @@ def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
 
 
 def _follows_late_attempts(task: TaskRow) -> bool:
-    """Whether anything may have to wait for its late attempt."""
+    """Whether the task's late attempts are tracked, because something may have to wait for them.
+
+    That is the case unless the task is safe to repeat. Even then, it may be UNKNOWN, or have to stay RUNNING while its
+    code runs (`keeps_place`).
+    """
     return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.keeps_place
 
 
@@ -74,7 +78,7 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     For a retry, that run is the task's own lost attempt. For a replay, it is the lost attempt of the original.
     """
     repeated = [task for task in tasks if task.losses or task.replayed_from]
-    exclusive = [task for task in repeated if task.excludes_others]
+    exclusive = [task for task in repeated if task.excludes_others]  # those with an exclusive key or a sequence
     return _with_unfinished_celery_run(tx, _plain_celery_tasks(repeated)) | with_reported_run(tx, exclusive)
 
 
@@ -119,6 +123,7 @@ def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
+    """Maps each task whose last attempt is reported as running to the name of its worker."""
     without_outcome = _last_in(task_ids, [AttemptState.LOST, AttemptState.RUNNING])
     renewed = [attempt for attempt in without_outcome if attempt.runs_until is not None]
     now_us = database_now_us() if renewed else 0

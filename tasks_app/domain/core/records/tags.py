@@ -43,7 +43,7 @@ def has_tag(tag: str) -> Query:
 
 
 def update_statement(tx: Tx, columns_by_task: Mapping[str, Mapping[str, object]]) -> Query:
-    """The tasks must be locked."""
+    """Returns the UPDATE that copies these columns to all of each task's tag rows. The tasks must be locked."""
     ordered = sorted(columns_by_task)
     columns = [columns_by_task[task_id] for task_id in ordered]
     return tx.dialect.update_by_id("orbit_task_tag", "task_id", ordered, columns)

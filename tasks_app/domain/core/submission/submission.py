@@ -74,7 +74,7 @@ def accept_some(
             outcomes = _resolve_unknown_commit(principal, candidates, hooks)
             claim.resolve_unknown_commit()
     if _any_accepted(outcomes):
-        crash_points.point("accept.committed")
+        crash_points.point("accept.committed")  # Tests can kill the process here.
     _record_metrics(outcomes)
     return outcomes
 
@@ -111,9 +111,9 @@ def _accept_with_retries(
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
-        except KeyTaken, ClaimFailed:
+        except KeyTaken, ClaimFailed:  # The retry finds the other request's key, or makes no claim.
             continue
-        except registry.Unregistered as missing:
+        except registry.Unregistered as missing:  # A handler or resource key has no ref yet.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
         except OrbitError as refusal:  # The credential is invalid, or a concurrent request has used up a quota.
             if len(candidates) == 1:

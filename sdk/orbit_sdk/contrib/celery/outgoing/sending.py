@@ -39,6 +39,7 @@ FIRST_CHECK_SECONDS = 60.0  # until a delivery is first compared with its task
 BATCH_MAX = 100  # deliveries in one statement
 BATCH_SECONDS = 0.1  # between two writes of a group's members
 
+# The delivery whose canvas the current messages continue (see `continuing`).
 _continued: ContextVar[Delivery | None] = ContextVar("orbit_celery_continued", default=None)
 
 
@@ -89,6 +90,7 @@ class _GroupBatch:
 
     def add(self, outgoing: Outgoing) -> None:
         self._pending.append(outgoing)
+        # Only the members of a group have this header. Any other message is written at once.
         may_wait = outgoing.message.headers.get("group") and outgoing.is_batchable
         if not may_wait or time.monotonic() >= self._write_at:
             self.flush()
@@ -158,6 +160,7 @@ def _write_with_retries(messages: Sequence[Outgoing]) -> None:
         if entries.find(reference_of(messages[0].key)) is None:
             write(messages)
 
+    # `retrying` calls the first function, and after a lost connection the second.
     outside_event_loop(partial(beat.retrying, partial(write, messages), write_if_missing))
 
 
@@ -212,7 +215,7 @@ def _delivery_for(outgoing: Outgoing) -> Delivery:
         tenant=tenant,
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
-        is_urgent=may_join,
+        is_urgent=may_join,  # The synchronizer checks urgent deliveries first.
     )
 
 

@@ -50,7 +50,7 @@ CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
 
 
 def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) -> object:
-    """Run the task, unless an earlier attempt has stored a conclusion, and report."""
+    """Run the task, unless an earlier attempt has stored a conclusion. Return or raise as `_report` does."""
     with _waiting_out_errors(ctx):
         try:
             delivery = _start_delivery(task, ctx, payload)
@@ -125,6 +125,7 @@ def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> C
 
 
 def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
+    """Raise Suspended if a stored retry is not due yet, or if the task's rate limit allows no start now."""
     if not is_in_worker():
         return  # `orbit_in_memory()` skips waits.
     due_at = _unreported_wait(ctx, request, delivery)
@@ -180,7 +181,11 @@ def _announce(request: Request) -> None:
 
 
 def _report(ctx: Context, conclusion: Conclusion, retry_of: Fail | None = None) -> object:
-    """Return the result, or raise Fail or Suspended. `retry_of` is a retry's cause."""
+    """Turn the conclusion into the attempt's outcome: return the result, or raise Fail or Suspended.
+
+    A conclusion with `due_at` is a wait that Celery has asked for, and `retry_of` is the error that caused it. A
+    WAITING one without `due_at` is a failure that Orbit's retry policy handles.
+    """
     if conclusion.state in (DeliveryState.SUCCESS, DeliveryState.IGNORED):
         return conclusion.outcome
     if conclusion.state in (DeliveryState.REVOKED, DeliveryState.MOVED):
@@ -211,6 +216,7 @@ def _until(moment: float) -> dict[str, str]:
 
 
 def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
+    """Return the handler that calls the task's `reconcile` function with the message's arguments, if it has one."""
     function = options.load_reconcile(task.run, takes_context=False)
     if function is None:
         return None
@@ -281,7 +287,7 @@ class Run(Trace):
             self._ctx.log.warning("storing the state %s for Celery failed: %r", state, error)
 
     def _result_of(self, function: Callable[[], object]) -> object:
-        """Turn an error that Orbit's policy will retry into PolicyRetry."""
+        """Call the task's function, and turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
         # After a hard timeout, Celery delivers an `acks_late` task again, unless the task acknowledges its timeouts.
         acknowledges_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
@@ -343,7 +349,7 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """Store the conclusion. If all tries fail, the synchronizer tells Celery later."""
+        """Store the conclusion, and return whether that worked. If not, the synchronizer tells Celery later."""
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]

@@ -13,6 +13,8 @@ from orbit_sdk.worker.running.system.forks import guarded_forks
 
 
 class MainThread:
+    """Other threads use `call`, which waits until the main thread has run the function in `serve`."""
+
     def __init__(self) -> None:
         # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
         self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]]] = queue.Queue()

@@ -52,10 +52,8 @@ _AGREEING = {
     TaskState.CANCELED: (DeliveryState.REVOKED,),
     TaskState.EXPIRED: (DeliveryState.REVOKED,),
 }
-_LEFT_TO_OTHERS = (
-    DeliveryState.IGNORED,
-    DeliveryState.MOVED,
-)  # Celery's result is left to the task's own code, or to its retry.
+# In these states, Celery's result is left to the task's own code, or to its retry.
+_LEFT_TO_OTHERS = (DeliveryState.IGNORED, DeliveryState.MOVED)
 _RECORDED = "The attempt recorded its outcome in the project's database."
 
 
@@ -70,6 +68,8 @@ class NextCheck(enum.Enum):
 
 
 class Settlement:
+    """Compares one delivery with its task, and corrects the delivery and Celery's result."""
+
     def __init__(self, app: celery.Celery, client: OrbitClient, delivery: Delivery) -> None:
         self._app = app
         self._client = client
@@ -87,6 +87,7 @@ class Settlement:
         return next_check
 
     def _compare(self) -> NextCheck:
+        """Find the delivery's task, and make the next change that brings the delivery into line with it."""
         delivery = self._delivery
         entry = None if delivery.task_id else entries.find(delivery.reference)
         if entry is not None and entry.state != OutboxState.SENT:
@@ -153,6 +154,7 @@ class Settlement:
         """End the delivery if its outbox entry was canceled or refused."""
         delivery = self._delivery
         if entry.state == OutboxState.PENDING:  # A cancel is not final before its tombstone is sent.
+            # `is_urgent` marks a delivery whose state is expected to change.
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))
@@ -217,6 +219,7 @@ class Settlement:
         return NextCheck.SOON  # A late attempt may have changed the delivery first.
 
     def _terminating_signal(self, request: Request) -> int:
+        """Return the signal of a `revoke(terminate=True)` that has stopped the running task, or 0."""
         if self._delivery.state != DeliveryState.RUNNING:
             return 0
         revocation = revocations.find(request.id, self._delivery.tenant)
@@ -274,7 +277,7 @@ class _KnownSuccess(Trace):
 
 
 def _is_restored(task: Task) -> bool:
-    """After a restore, the delivery may be from the backup too, and know nothing of later runs."""
+    """Whether a restore has made the task UNKNOWN. The delivery may then be from the backup, and lack later runs."""
     return task.error is not None and task.error.code == "RESTORED"
 
 

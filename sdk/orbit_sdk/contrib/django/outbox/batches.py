@@ -56,7 +56,7 @@ class NewEntry(NamedTuple):
     is_new: bool
     request: str
     priority: int
-    keys: EntryKeys = NO_KEYS
+    keys: EntryKeys = NO_KEYS  # its fairness hash and debounce group; `key` is its idempotency key
     due_at: datetime | None = None  # by default, the time of the write
 
 
@@ -174,7 +174,7 @@ def _require_same_call(
 
 def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
     if keys:
-        outbox.begin_writing(alias)
+        outbox.begin_writing(alias)  # On SQLite, a transaction that reads first cannot wait for the write lock.
     entry_by_key: dict[str, OutboxEntry] = {}
     for digests in batched(map(outbox.digest_of, keys), KEYS_PER_QUERY, strict=False):
         entry_by_key |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
@@ -210,8 +210,9 @@ def _insert_unless_taken(
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
     """Sort the entries by the digests of their keys, so that transactions that insert the same keys do not deadlock.
 
-    Due times that are a microsecond apart preserve the order of the calls. The calls of a sequence are sent in the
-    order of their IDs instead, so they are sorted by the sequence key, which keeps them in order.
+    The relay should still send them in the order of the calls, so they get due times that are a microsecond apart. The
+    calls of a sequence, however, are sent in the order of their IDs. They all sort by their sequence key, so that the
+    stable sort keeps their order.
     """
     with_due_times = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
@@ -327,7 +328,11 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
 
 
 def store_schedule_change(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
-    """Store the change. Unlike `change.name`, `name` lacks the task's name, so changes stay in order after a rename."""
+    """Store the change as a command.
+
+    `name` is the schedule's own name, while `change.name` also includes its task's. Changes are grouped by `name`, so
+    that they stay in order if the task is renamed.
+    """
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else outbox.encode_request(change.task)
     # The command concerns no task, so its reference is a digest that groups the changes of one schedule.

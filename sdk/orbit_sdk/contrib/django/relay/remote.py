@@ -62,12 +62,13 @@ class RemoteOrbit(Orbit):
 
     def _answer_to_failed_request(self, error: OrbitError) -> Answer:
         code, message = describe(error)
-        if rows.is_too_old(code, message):  # The server is outdated.
+        if rows.is_too_old(code, message):  # The server needs an upgrade before it can take these rows.
             return Answer.of_error(code, message)
         if error.outcome_unknown:
             return Answer(Status.UNANSWERED, code=code, message=message)
+        # None means that Orbit has refused the request without suggesting a retry. Other errors get the usual backoff.
         retry_after_ms = error.retry_after_ms if isinstance(error, ApiError) else 0
-        if retry_after_ms is None:  # Orbit suggests no retry.
+        if retry_after_ms is None:
             self.rejection = error
         if isinstance(error, Unauthenticated | PermissionDenied):
             self.is_unreachable = True
@@ -107,6 +108,7 @@ class RemoteOrbit(Orbit):
         return self._probe_was_answered
 
     def has_ended(self, task_id: str) -> bool:
+        """Return whether the task has ended, so that its sensitive arguments may be erased from the outbox."""
         release_pooled_connections()
         try:
             return self._client.get_task(task_id).ended
@@ -121,6 +123,7 @@ class RemoteOrbit(Orbit):
             return False
 
     def release(self, keys: Sequence[str]) -> Release:
+        """Ask which of these idempotency keys' tasks Orbit has deleted, so that their entries can be pruned."""
         release_pooled_connections()
         return self._client.call(wire.post("/v1/outbox:release", {"keys": keys}, _read_release))
 

@@ -31,7 +31,7 @@ class HeartbeatFile:
                 self._path = folder / hashlib.sha256(name.encode()).hexdigest()[:32]
 
     def touch(self) -> bool:
-        """Return False if the caller must record the heartbeat in the row instead."""
+        """Record a heartbeat. Return False if the caller must record it in the row instead."""
         if self._path is None:
             return False
         try:
@@ -52,6 +52,7 @@ class HeartbeatFile:
             return math.inf
 
     def has_stopped(self, seconds: float) -> bool:
+        """Whether the file exists, but has had no heartbeat for `seconds`."""
         return seconds < self.age() < math.inf
 
     def remove(self) -> None:

@@ -1,4 +1,7 @@
-"""Assembles what `manage.py orbit` runs: the worker, and the jobs that run once per command."""
+"""Assembles what `manage.py orbit` runs: the worker, and the jobs that run once per command.
+
+After its queries, a thread calls `release_pooled_connections()`, so that it keeps no pooled connection while it waits.
+"""
 
 import math
 import time
@@ -59,6 +62,7 @@ class ProjectService:
         self._tasks = ProjectTasks(alias, libraries)
         credentials = connection.find_credentials(self._tasks.backend.options)
         release_pooled_connections()
+        # With NODE, the transport finds the server again if its address changes.
         self.client = OrbitClient.from_credentials(
             credentials, transport=following_transport(self._tasks.backend.options)
         )
@@ -86,7 +90,10 @@ class ProjectService:
         is_saturated: Callable[[], bool] = lambda: False,
         is_draining: Callable[[], bool] = lambda: False,
     ) -> list[Job]:
-        """Return the jobs that need no worker. A supervisor runs them, so they continue while a worker is replaced."""
+        """Return the jobs that need no worker. A supervisor runs them, so they continue while a worker is replaced.
+
+        `is_saturated` says whether the worker has no free slot. The relay then gathers larger batches.
+        """
         jobs: list[Job] = [
             self._follow_ups(has_relay=has_relay).run,
             # One `AdminMail` is for unknown outcomes and one for failures, because threads cannot share one.
@@ -118,6 +125,7 @@ class ProjectService:
             mail.send_failures,
             lambda: sum(RecordPruner(self.client).delete_batches()),  # `sum` exhausts the generator.
             *updates,
+            # A library can have tasks that poll, such as Celery's `chord_unlock`. Each gets one more run.
             *(partial(library.wait_for_polls, self.client) for library in self._tasks.libraries),
             self._follow_ups(has_relay=has_relay).catch_up,
         ]
@@ -133,6 +141,7 @@ class ProjectService:
         return FollowUps(self.client, self._alias, self._tasks.names_with, self._tasks.apps, has_relay=has_relay)
 
     def _relay(self) -> Relay:
+        """Return a relay that refuses to send if the project's database is an unconfirmed copy of another."""
         guard = guard_for(self.client.credentials, self._alias)
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
@@ -208,6 +217,7 @@ class ProjectService:
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, *, is_burst: bool = False) -> Iterator[None]:
+        """Keep the libraries ready to run their tasks in `worker` during the block."""
         with ExitStack() as stack:
             for library in self._tasks.libraries:
                 stack.enter_context(library.serving(worker, self.client))
@@ -274,6 +284,7 @@ class BurstOutbox:
 
 
 def with_database[T](function: Callable[..., T], *args: object) -> T:
+    """Call `function` with a time limit on its SQL, and turn a database error into OrbitError."""
     guard_connections()
     try:
         with own_statements():

@@ -5,7 +5,8 @@ transaction first locks the record, so the attempts and lookups of one piece of 
 attempt could commit after a lookup has found no result, so the lookup leaves a fence. Fences are in the record itself,
 because under REPEATABLE READ only a locked row is certain to be current.
 
-`children.py` explains *published* child tasks, and `escapes.py` the writes that *escape* the transaction.
+The child tasks that the work *publishes* are stored in the record, and submitted after the commit (`children.py`). A
+write *escapes* if it would commit outside the work's transaction, and is refused (`escapes.py`).
 """
 
 import hashlib
@@ -86,7 +87,7 @@ class _Completion:
             with self._reporting_outages():
                 record = open_transaction.enter_context(self._locked())
                 if record.result is not None:
-                    open_transaction.close()
+                    open_transaction.close()  # This commit can meet an outage too.
             if record.result is not None:
                 self.submit_children(record)
                 return record.result
@@ -179,7 +180,8 @@ class _Completion:
     def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:
         """Read the record, because only the commit's reply may have been lost."""
         try:
-            return self.read_or_fence(token - 1)  # This fences only the attempts before this one.
+            # Only the earlier attempts are fenced, because this one may try its transaction again.
+            return self.read_or_fence(token - 1)
         except (RecordUnavailable, DatabaseError) as lookup_error:
             raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
 

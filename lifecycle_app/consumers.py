@@ -16,7 +16,7 @@ from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.wire import headers
 
 CLOSE_NORMAL = 1000
-_REASON_BYTES_MAX = 123
+_REASON_BYTES_MAX = 123  # the most that a WebSocket close frame can carry
 
 
 class WebSocketTransport:
@@ -42,7 +42,7 @@ class _Refused(Exception):
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
-    await receive()
+    await receive()  # ASGI's `websocket.connect`
     transport = WebSocketTransport(scope, send)
     try:
         gateway = NodeGateway.current
@@ -71,7 +71,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         else:
             await connection.feed(message["bytes"])
     transport.is_closed = True
-    await connection.feed(None)
+    await connection.feed(None)  # reports the disconnect
     with contextlib.suppress(asyncio.CancelledError):
         await serving
 

@@ -70,6 +70,8 @@ class StorageNode(models.Model):
 
 
 class GidQuerySet(models.QuerySet[M]):
+    """Finds rows by gid. `Opaque` keeps PostgreSQL from choosing a bad index for a tenant that its statistics lack."""
+
     def of(self, namespace_id: str, gid: int) -> Self:
         return self.filter(namespace_id=Opaque(namespace_id), gid=gid)
 

@@ -19,7 +19,7 @@ class LifecyclePart:
     """
 
     name = "lifecycle"
-    is_drained = True
+    is_drained = True  # A drain need not wait for this part.
     attempts_running = 0
 
     def __init__(
@@ -34,7 +34,7 @@ class LifecyclePart:
         count_workers: Callable[[], int] = lambda: 0,
     ) -> None:
         self.owner = owner
-        self.order = StartOrder()
+        self.order = StartOrder()  # keeps storage nodes from connecting before the recovery has been tried
         self.address: tuple[str, int] | None = None
         self._node_address = node_address
         self._shares_address = shares_address

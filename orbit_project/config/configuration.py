@@ -34,7 +34,7 @@ PROCESSES_MAX: Final = 99
 PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
-SILENT_PINGS_MIN: Final = 3
+SILENT_PINGS_MIN: Final = 3  # The silence timeout must span at least this many pings.
 EMBEDDED_DATABASE_CONNECTIONS: Final = 6
 # Created only in debug mode: a node without its database setting must not accept tasks into a new, empty file.
 DEFAULT_DATABASE_FILE: Final = "var/orbit.sqlite3"
@@ -53,7 +53,7 @@ def _problem(name: str, expected: str, found: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """`default` is the text that the environment variable would have, or None."""
+    """The declaration of one setting. `default` is the text that the environment variable would have, or None."""
 
     kind: Kind
     default: str | None
@@ -342,7 +342,7 @@ class Configuration:
         return _complete(self.given, http_addr=address, database_url=self.database_url)
 
     def describe(self) -> list[dict[str, Any]]:
-        """Of secrets, this says only whether they are set."""
+        """Describes each setting and its current value. Of secrets, this says only whether they are set."""
         return [_described(variable, self) for variable in VARIABLES]
 
 
@@ -424,7 +424,7 @@ RELATIONS: Final[tuple[Relation, ...]] = (
 
 
 def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configuration:
-    """`base` is where the default SQLite file is looked for."""
+    """Reads the settings, or raises ConfigurationError. `base` is where the default SQLite file is looked for."""
     problems = list(_unknown_names(environ))
     # If the variables come from an `.env` file, the first name may begin with a byte order mark, so names are trimmed.
     # If a name occurs both with and without the mark, the one without it wins.
@@ -448,7 +448,7 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 
 
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
-    """`overrides` win over `given`, but do not count as set by the environment."""
+    """Adds the defaults and checks the result. `overrides` win over `given`, but do not count as given."""
     configuration = _with_defaults(given, overrides)
     _require_mandatory_settings(configuration)
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
@@ -492,7 +492,7 @@ def _require_mandatory_settings(configuration: Configuration) -> None:
 
 
 def default_node_id(address: Address) -> str:
-    """A long host name is truncated, so that the address stays whole."""
+    """Returns the host name, a slash and the address. A long name is truncated, so that the address stays whole."""
     host_port = str(address)
     host_name_length_max = NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(host_port) - len("/")
     return f"{socket.gethostname()[:host_name_length_max]}/{host_port}"

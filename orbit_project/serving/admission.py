@@ -36,12 +36,12 @@ from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 CHECK_SECONDS: Final = 0.05
-LATE_SECONDS: Final = 0.01
+LATE_SECONDS: Final = 0.01  # A check is late if its timer is delayed by more than this.
 VERY_LATE_SECONDS: Final = 0.04
 # An overload takes two late checks within this many, so an occasional stall is none.
 LATE_WINDOW_CHECKS: Final = 5
 AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
-REST_SECONDS_MAX: Final = 2.5
+REST_SECONDS_MAX: Final = 2.5  # the longest pause between two checks of an idle node
 # Accounts expire by checks, not seconds, so that a server remembers its callers after a freeze.
 RETENTION_CHECKS: Final = 200
 
@@ -72,11 +72,11 @@ class _Account:
     """A caller's waiting work and its usage over about `AVERAGE_SECONDS`. Its claims have a separate account."""
 
     caller: str
-    is_tenant: bool
+    is_tenant: bool  # False if the caller is only a client's address
     seconds: float = 0.0  # processor time
     admitted: float = 0.0  # jobs that the throttle has let through
     done: float = 0.0  # jobs that have finished in threads
-    idle_checks: int = 0
+    idle_checks: int = 0  # since its last job
     flooding_checks: int = 0  # for how many more checks the caller counts as flooding
     next_at: float = -math.inf
     # The jobs of each kind, with their bodies' sizes. The kind that is next comes first.
@@ -85,6 +85,7 @@ class _Account:
     is_reported: bool = False  # whether its throttling was logged in this overload
 
     def is_within(self, share: float) -> bool:
+        """Whether the caller uses less than `share`, and has no job waiting."""
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float, load: Load) -> None:
@@ -108,6 +109,7 @@ class _Account:
     def take_next(self) -> Work | None:
         for kind in list(self.waiting):
             queue = self.waiting.pop(kind)
+            # This moves the kind to the end, so that the kinds take turns.
             self.waiting[kind] = queue
             if queue:
                 work = next(iter(queue))
@@ -236,6 +238,7 @@ class Throttle:
         self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_checks)
 
     def _update_usage(self, *, decay: float, checks: int = 1) -> None:
+        """Ages the accounts, drops the idle ones, and adds the processor time that the pools have measured."""
         for name, account in list(self._accounts.items()):
             account.seconds *= decay
             account.admitted *= decay

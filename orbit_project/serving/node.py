@@ -86,6 +86,7 @@ class Node:
         load = self.throttle.load
         SOCKETS.load = load
         self._api_pool = self.api_pool or new_api_pool(self.configuration, load)
+        # This pool's processor time counts against no caller's share.
         self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None, load=load)
         self._long_polls = LongPolls(self._api_pool, self.changed, self.relay.pace)
         self._front = HttpFront(
@@ -173,7 +174,10 @@ class Node:
             pool.close(wait_seconds=POOL_CLOSE_SECONDS)
 
     async def _until(self, condition: Callable[[], bool], seconds: float) -> None:
-        """Polling is enough, because the awaited work finishes in many places, and a node shuts down only once."""
+        """Waits until `condition` holds, `seconds` have passed, or a second signal arrives.
+
+        Polling is enough, because the awaited work finishes in many places, and a node shuts down only once.
+        """
         end = time.monotonic() + seconds
         while not condition() and time.monotonic() < end and not self._force_stop:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_SECONDS)

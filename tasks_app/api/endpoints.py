@@ -58,7 +58,7 @@ _MEDIA_TYPE: Final = re.compile(
 )
 _NO_BODY: Final = parse_document("{}")
 
-ADDRESSES_MAX: Final = 10_000
+ADDRESSES_MAX: Final = 10_000  # client addresses whose failed authentications are counted
 _BEARER: Final = re.compile(r"bearer +([A-Za-z0-9\-._~+/]{1,512}=*)", re.ASCII | re.IGNORECASE)
 _CACHE_SECONDS: Final = 10.0
 _CACHE_SIZE_MAX: Final = 10_000
@@ -115,6 +115,7 @@ class Endpoint(APIView):
             (self.kwargs["queue_id"],) = queues.ids_of(self.principal, [kwargs["queue_id"]]).values()
 
     def _set_principal(self) -> None:
+        # A cached principal is enough if the method's own transaction reads the credential again.
         cached = cached_principal(self.http) if self.operation.reads_credential else None
         # A cached principal that lacks an action is read again, because the action may have been granted since.
         if cached is not None and all(map(cached.may, self.operation.actions)):
@@ -132,6 +133,7 @@ class Endpoint(APIView):
         return read_message(self.document, declaration)
 
     def queue_id(self, queue: str | None, queue_id: str | None) -> str | None:
+        """Returns the ID of the queue that the request names by either its name or its ID, or None for neither."""
         if queue is None:
             return queue_id
         if queue_id is not None:
@@ -158,7 +160,9 @@ class Endpoint(APIView):
         read: Callable[[int, Any], tuple[Sequence[T], Any]],
         document: Callable[[T], Mapping[str, Any]],
     ) -> HttpResponse:
-        """`read(limit, after)` returns the items and the next position. A position of None stands for either end of the
+        """Responds with one page of a list, and the cursor of the next.
+
+        `read(limit, after)` returns the items and the next position. A position of None stands for either end of the
         list.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")

@@ -70,7 +70,7 @@ _Names = Annotated[list[str], count(0, 1000)]
 
 class OutboxRows(Message):
     outbox: Id
-    sent_at: _Number
+    sent_at: _Number  # by the relay's clock; it shows how to correct the rows' times
     rows: Annotated[list[Raw], count(1, CANCELS_MAX)]  # Each is parsed separately, so one bad row fails alone.
 
 
@@ -86,7 +86,7 @@ class _Call(_Placed, tag="CALL"):
     key: str
     task: Raw
     traceparent: Omittable[str] = None
-    from_acceptance: bool = False
+    from_acceptance: bool = False  # Its delay and deadline count from acceptance, and not from `written_at`.
     cancel: Omittable[relayed_cancels.Reasoned] = None
 
 
@@ -104,7 +104,7 @@ class _Schedule(_Placed, tag="SCHEDULE"):
     reference: Id
     name: str
     deleted: _Names  # plans to delete
-    times: Raw
+    times: Raw  # the plan's `schedule`, as JSON
     task: Omittable[Raw] = None  # absent in a deletion
     own_options: Omittable[_Names] = None  # the members of `task` that deploys must not change
 
@@ -122,7 +122,8 @@ _KINDS: Final[dict[str, type[_Call | _Command]]] = {
 class Delivery:
     """One request of a relay. `is_over` says when to leave the remaining calls for another request.
 
-    `principal` may be a cached copy, because accepting calls reads the credential again. Commands use `reread`.
+    `principal` may be a cached copy, because accepting calls reads the credential again. Commands do not, so `reread`
+    gets the current principal for them.
     """
 
     principal: Principal
@@ -151,6 +152,7 @@ class Delivery:
                 if not answers[index].is_final and (task := node.members().get("task")):
                     stopped.add(sequence_key_in(task.raw))
             else:
+                # A call behind a stopped one of its sequence gets no answer here, and so is answered WAITING.
                 if submission.request.sequence_key not in stopped - {None}:
                     calls[index] = submission
         answers |= zip(calls, self._accept(list(calls.values())), strict=True)
@@ -180,7 +182,7 @@ class Delivery:
         for call, result in zip(calls, submission.accept_all(self.principal, calls, is_over=self.is_over), strict=True):
             if result.receipt is not None:
                 answers.append(Answer(Status.DONE, result.receipt.task_id))
-            elif result.error is None:
+            elif result.error is None:  # The batch stopped before this call was tried.
                 answers.append(
                     Answer(Status.UNANSWERED, code=submission.STOPPED_CODE, message=submission.STOPPED_MESSAGE)
                 )
@@ -199,7 +201,7 @@ class Delivery:
         """
         subjects = self._subjects(rows)
         answers: dict[int, Answer] = {}
-        blocked: set[str] = set()
+        blocked: set[str] = set()  # the subjects of the commands that must be sent again
         while rows:
             cancels: dict[int, CancelRequest] = {}
             behind_cancels: dict[int, _Command] = {}
@@ -230,6 +232,7 @@ class Delivery:
         return answers
 
     def _subjects(self, rows: dict[int, _Command]) -> dict[int, str]:
+        """Returns each command's subject: a schedule's reference, or a task's ID, even if the row has its reference."""
         named = {index: row.task_id for index, row in rows.items() if not isinstance(row, _Schedule)}
         ids = set(with_ids(Task, set(named.values())).values_list("pk", flat=True))
         resolved = {name: references.resolve(self.principal.namespace_id, name) for name in set(named.values()) - ids}
@@ -237,6 +240,7 @@ class Delivery:
         return subjects | {index: row.reference for index, row in rows.items() if isinstance(row, _Schedule)}
 
     def _cancel(self, cancels: Sequence[tuple[str, CancelRequest]]) -> dict[str, Answer]:
+        """Applies the cancels together, combining those of one task. Returns the answers by task ID."""
         requests: dict[str, CancelRequest] = {}
         for task_id, request in cancels:
             requests[task_id] = requests[task_id].combined_with(request) if task_id in requests else request
@@ -246,13 +250,13 @@ class Delivery:
         for task_id in requests.keys() - handled.keys():
             try:
                 cancel_task(self.principal, task_id, relayed_cancels.cancel_of(requests[task_id], self.actor))
-                answers[task_id] = Answer(Status.UNFINISHED)  # The task has arrived meanwhile.
+                answers[task_id] = Answer(Status.UNFINISHED)  # The task has just arrived, so cancel it again.
             except OrbitError as error:
                 answers[task_id] = _answer_to(error)
         return answers
 
     def _signal(self, task_id: str, row: _Signal) -> Answer:
-        """The idempotency key depends only on the task and the name, so a repeat changes nothing."""
+        """Sends a signal. Its idempotency key depends only on the task and the name, so a repeat changes nothing."""
         self.principal.require(Action.TASKS_SIGNAL)
         name, payload = row.name, str(row.payload, "utf-8")
         key = f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
@@ -263,6 +267,10 @@ class Delivery:
         return Answer(Status.DONE)
 
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
+        """Sets the plan `row.name` if the row has a task, and deletes the plans in `row.deleted`.
+
+        An overtaken change does nothing, and is answered DONE.
+        """
         principal, task = self.principal, text_of(row.task)
         # `require_latest` stores the position under each name, or raises Overtaken.
         # `row.reference` cannot replace the names, because equally named schedules of other tasks share it.

@@ -1,6 +1,9 @@
 """Models of plans, and of their versions and firings.
 
 A *source* is a program that declares plans in its code, which its workers regularly send to the server in a *sync*.
+
+A plan that was set at run time follows the options in its task's current code, except for its `own_options`. Only a
+worker can compute the options in the code, so a sync asks one to *refresh* the plan.
 """
 
 from django.db import models

@@ -25,7 +25,7 @@ from tasks_app.shares import may_take
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
-THROTTLED_THREADS = 2
+THROTTLED_THREADS = 2  # the most that a throttled caller may occupy
 
 
 class PoolSaturated(Exception):
@@ -61,6 +61,7 @@ class _KeyQueue:
     running: int = 0
 
     def may_take_one(self, held: int, free: int) -> bool:
+        """Whether the key may have another thread or place, if it has `held` of them and `free` are left."""
         if self.key is None:  # The server's own work has no limit.
             return free > 0
         return may_take(held, free)
@@ -116,6 +117,7 @@ class BoundedPool:
         return await asyncio.wrap_future(self.submit(work, key=key))
 
     def is_idle_for(self, key: Hashable = None) -> bool:
+        """Whether a thread is free that a job with this key may use."""
         with self._lock:
             queue = self._queues.get(key) or _KeyQueue(key)
             return queue.may_take_one(queue.running, self.threads - self._running)
@@ -147,6 +149,7 @@ class BoundedPool:
             job, queue = assignment
             began = time.thread_time()
             if job.future.set_running_or_notify_cancel():
+                # The job's database connections count against its caller's share of the connection pool.
                 borrow_for(self.name if queue.key is None else queue.key)
                 _perform(job)
             del assignment, job  # a thread that waits must not keep the last result alive
@@ -170,7 +173,7 @@ class BoundedPool:
         while (queue := self._next_queue()) is not None:
             if not self._free and not self._add_thread():
                 return
-            self._queues[queue.key] = self._queues.pop(queue.key)
+            self._queues[queue.key] = self._queues.pop(queue.key)  # moves the key to the end
             job = queue.waiting.popleft()
             self._waiting -= 1
             self._running += 1
@@ -192,6 +195,7 @@ class BoundedPool:
         return True
 
     def _next_queue(self) -> _KeyQueue | None:
+        """Returns the queue for the next free thread: of those that may have one, the one that runs the fewest jobs."""
         free = self.threads - self._running
         best: _KeyQueue | None = None
         if not free:

@@ -8,9 +8,8 @@ that it has left before, or for tasks that would have to wait in its reserve.
 may be the only worker. Every server claims for its free slots once per cycle, so no other worker is free for such a
 task, and servers need not tell each other which workers are silent.
 
-`Races` makes a server read a busy event tail less often while other servers claim its tasks first. Each lost race adds
-a tick to a connection's interval, and each success removes one. The shortest interval applies, because that
-connection's queues may have no other server.
+`Races` makes a server read a busy event tail less often while other servers win the races for the tasks announced
+there.
 """
 
 from bisect import bisect_left
@@ -34,7 +33,7 @@ PATIENCE_SECONDS_MAX: Final = 1.0
 SUSPENSION_SECONDS: Final = 5.0
 # If a prefetching worker finds that it need not leave any task, it skips that check for this long.
 BACKLOG_SECONDS: Final = 1.0
-RECENT_SECONDS: Final = 1.0
+RECENT_SECONDS: Final = 1.0  # how long a finish counts as recent
 # A worker that owns this many tasks, and has finished none recently, treats even a single new task as a spike.
 LONG_TASKS_MIN: Final = 4
 
@@ -42,7 +41,7 @@ _Arrival = tuple[str, int]  # A task and when it became available, so that a ret
 
 TICKS_PER_POLL_MAX: Final = 5
 
-_CACHED_US: Final = US_PER_SECOND
+_CACHED_US: Final = US_PER_SECOND  # how long a namespace's list of workers is cached
 
 
 class Spreading:
@@ -52,17 +51,20 @@ class Spreading:
         self._claimant = claimant
         self._peers = peers
         self._patience_seconds = patience_seconds
-        self._ended_at: deque[float] = deque()
+        self._ended_at: deque[float] = deque()  # the times of the worker's recent finishes
         # When each *candidate* (a task that a claim could take) was first left to the others, by the claim's queues.
         self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}
-        self._suspended_until = -inf
+        self._suspended_until = -inf  # Until then, claims leave nothing to the peers.
 
     def attempts_ended(self, count: int, now: float) -> None:
         self._ended_at.extend([now] * count)
         self._forget_old_ends(now)
 
     def for_claim(self, queue_ids: tuple[str, ...], own: Slots, now: float, *, prefetches: bool = False) -> Share:
-        """Returns the function that limits one claim to this worker's share. It runs in the claim's thread."""
+        """Returns the function that limits one claim to this worker's share. It runs in the claim's thread.
+
+        A claim that `prefetches` fills the worker's reserve, and leaves only tasks that would have to wait there.
+        """
         self._forget_old_ends(now)
         ended = len(self._ended_at)
 
@@ -153,6 +155,12 @@ class SilentWorkerFilter:
 
 
 class Races:
+    """Keeps, for each connection, the number of ticks between two reads of the event tail.
+
+    A lost race adds a tick, and a successful claim removes one. The server uses the shortest of these intervals,
+    because that connection's queues may have no other server.
+    """
+
     def __init__(self) -> None:
         self._ticks_per_poll: dict[str, int] = {}
         self._skipped_ticks = 0
@@ -174,6 +182,7 @@ class Races:
 
     @property
     def is_winning(self) -> bool:
+        """Whether some connection has the shortest possible interval, and so is not losing its races."""
         return 1 in self._ticks_per_poll.values()
 
     def take_poll(self) -> bool:
@@ -235,6 +244,7 @@ class Peers:
 
 
 def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool:
+    """Whether `other` can run every task of these queues that `own` can."""
     has_features = other.resource_keys >= own.resource_keys and other.steps >= own.steps
     return has_features and other.queue_ids.issuperset(queue_ids) and other.handlers >= own.handlers
 

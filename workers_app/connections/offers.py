@@ -40,6 +40,12 @@ STALLS_PER_RESERVATION = 20
 
 
 class Offers:
+    """Keeps one worker supplied with tasks.
+
+    `wait_for_reader` waits until the worker has read most of what was sent. `on_released` is called after tasks were
+    released, so that the session requests others or completes its drain.
+    """
+
     def __init__(
         self,
         hello: Hello,
@@ -54,7 +60,7 @@ class Offers:
         self.connection_id = attempts.connection_id
         self.claimant = handshake.claimant(attempts.principal, hello, opened)
         self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
-        self._lease_lost_at: int | None = None
+        self._lease_lost_at: int | None = None  # when the worker became silent; None if it is not
         self._attempts = attempts
         self._owned = attempts.owned
         self._dispatcher = dispatcher
@@ -139,6 +145,8 @@ class Offers:
     # -- Unsafe starts
 
     def unsafe_starts_after(self, ended: int) -> UnsafeStarts | None:
+        """The unsafe starts that a claim may make after `ended` attempts have finished, or None for none."""
+        # A worker keeps a reserve only while its tasks are short.
         is_in_backlog = self.reserve and self._attempts.clock.now_us() < self._stalls_at
         if not self._attempts.accepts_unsafe_starts or not is_in_backlog:
             return None
@@ -158,6 +166,7 @@ class Offers:
         self._unsent.start_sending()
 
     def _must_wait(self, offer: Offer) -> bool:
+        """Whether the offer must stay unsent for now, as a withheld one must until a slot is free."""
         if not self._owned.suiting_unsafe_starts:
             return False
         # No offer may overtake a withdrawn unsafe start until that is released (see `OfferQueue`).
@@ -167,6 +176,7 @@ class Offers:
         return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
 
     def withdraw_withheld(self, queue_id: str = "") -> None:
+        """Withdraws the withheld offers of one queue, or by default of all."""
         self.withdraw(
             [attempt for attempt in self._owned if attempt.is_withheld and queue_id in ("", attempt.queue_id)]
         )
@@ -195,8 +205,10 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases stale offers, and lets a long-silent worker get any task again. Until it sends a message, claims
-        only reserve for it.
+        """Releases stale offers, and lifts the restriction on a worker that has been silent for `SILENCE_US_MAX`.
+
+        Such a worker can get any task again. But it stays silent until it sends a message, so claims only reserve for
+        it.
         """
         if self._unsent or self._unsent.is_sending:
             self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])
@@ -273,7 +285,10 @@ class Offers:
 
 
 def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
-    """Whether an unsent offer might reach the worker too late to be started or renewed."""
+    """Whether an unsent offer might reach the worker too late to be started or renewed.
+
+    That is so once a sixth of its lease has passed, or half of its reservation.
+    """
     if attempt.is_delivered:
         return False
     if attempt.is_running:
@@ -319,6 +334,7 @@ class OfferQueue:
 
     @property
     def is_backed_up(self) -> bool:
+        """Whether offers wait because the worker is not reading."""
         return self._current is not None and bool(self._offers)
 
     def extend(self, offers: Iterable[Offer]) -> None:
@@ -364,6 +380,7 @@ class Capacity(NamedTuple):
         return max(0, owned - self.total)
 
     def free_for_urgent(self, owned_urgent: int) -> int | None:
+        """Returns how many more urgent tasks fit, or None if they have no limit of their own."""
         if not self.normal_reserved_slots:
             return None
         return max(0, self.total - self.normal_reserved_slots - owned_urgent)

@@ -1,11 +1,12 @@
 """Parses the messages that workers send, and turns their items into the domain's.
 
-A message whose own structure is wrong raises `ProtocolError`, which ends the connection. Whatever a task has produced
-concerns only its item: a malformed id or token gives it the token `NO_TOKEN`, bad progress sets `progress_fault`, and
-anything else `fault`.
+A message whose own structure is wrong raises `ProtocolError`, which ends the connection. A wrong value in an item
+concerns only that item: a malformed id or token gives it the token `NO_TOKEN`, bad progress sets its `progress_fault`,
+and anything else sets its `fault`.
 
-One task's data never harms another task. An item with bad data, such as half a character or `NaN`, is replaced by a
-*stand-in* without it. What is still wrong then is the worker's own fault, and ends the connection.
+A message is *sound* if it can be decoded as it is, and otherwise *damaged*. A task's data, such as half a character or
+`NaN`, can damage it, but must not harm other tasks. So such an item is replaced by a *stand-in* without that data, and
+the message is decoded again. What is still wrong then is the worker's own fault, and ends the connection.
 """
 
 import json
@@ -69,6 +70,7 @@ _ITEMS_WITH_DATA: Final[dict[str, Any]] = {
 }
 # All other members of an item come from its task.
 _WORKERS_OWN: Final = {"seq", "attempt_id", "fencing_token", "next", "task_id", "inquiry_id", "finding"}
+# The JSON that a stand-in has in place of each required member.
 _REQUIRED_STAND_INS: Final = {"error": '{"code":"-","message":""}', "name": '"-"', "text": '""'}
 
 
@@ -94,7 +96,7 @@ class Hello(frames.Hello):
 @dataclass(slots=True)
 class LogItem(Item):
     text: str  # whole lines
-    dropped: int  # earlier lines
+    dropped: int  # the number of earlier lines that the worker has dropped
 
 
 @dataclass
@@ -148,13 +150,14 @@ def parse_client_message(text: str) -> ClientMessage:
 
 
 def _readable_seq(root: JsonNode) -> int | None:
+    """Returns the `seq` of a damaged message, or None if it is invalid too."""
     member = root.members().get("seq") if root.kind == "object" else None
     seq = int(member.raw) if member is not None and _POSITIVE_INTEGER.fullmatch(member.raw) else 0
     return seq if 1 <= seq <= frames.SEQ_MAX else None
 
 
 def _message(frame: frames.WorkerMessage, faults: Mapping[int, Fault]) -> ClientMessage:
-    """`faults` are those of the stand-ins, by item index."""
+    """Converts a decoded frame. `faults` are those of the stand-ins, by item index."""
     if isinstance(frame, frames.Hello):
         _require_valid(value_faults(frame))
         _check_server_version(frame.min_server_version)
@@ -215,7 +218,7 @@ def _ref(item: frames.HeldItem) -> AttemptRef:
 
 def _release_item(sent: frames.ReleaseItem) -> Item:
     ref = _ref(sent)
-    ref.unsent = sent.unstarted
+    ref.unsent = sent.unstarted  # The claim started the attempt, but its code never ran.
     return Item(ref)
 
 
@@ -294,7 +297,7 @@ def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]
         repairs = [_repaired(item, _ITEMS_WITH_DATA[kind], levels=_ITEM_LEVELS) for item in items.elements()]
         faults = {index: fault for index, (_, fault) in enumerate(repairs) if fault}
         text = _object(_texts(members) | {"items": f"[{','.join(item for item, _ in repairs)}]"})
-    parse_document(text)
+    parse_document(text)  # raises for the duplicate keys and deep nesting that `decode` would accept
     return decode(text, frames.WorkerMessage), faults  # type: ignore[arg-type]
 
 
@@ -340,6 +343,7 @@ def _has_tag_of(variant: type[Message], members: Mapping[str, JsonNode]) -> bool
 
 
 def _word(node: JsonNode | None) -> str:
+    """Returns the node's text, or an empty string if it is not a JSON string."""
     return node.text if node is not None and node.kind == "string" else ""
 
 

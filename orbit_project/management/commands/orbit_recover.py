@@ -122,6 +122,7 @@ def _find_lost_entries(
 
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
+    # `continues` is the time of an earlier recovery, to which this run has only added outbox entries.
     if report.continues is None:
         groups = {
             "Affected tasks in the backup": report.kept,
@@ -178,13 +179,14 @@ def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError
             f"Orbit database, run `manage.py orbit_confirm_database {project_copy_id}`, and repeat this command",
             returncode=2,
         )
-    if OUTBOX_VARIABLE in os.environ:
+    if OUTBOX_VARIABLE in os.environ:  # A project's own orbit_recover passes its outbox's fingerprint there.
         application, namespace, fingerprint = json.loads(os.environ[OUTBOX_VARIABLE])
         if objection := objection_to_outbox(application, namespace, ProjectOutbox(fingerprint)):
             yield CommandError(objection)
 
 
 def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterator[CommandError]:
+    """Checks `--stopped-at` against the present, and against the newest attempt in the backup, `last`."""
     if stopped_at is None:
         return
     now_us = database_now_us()

@@ -22,7 +22,8 @@ class AsyncTask(AppTask[P, R]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 
-# `ctx` has a default because a function that takes only `*args, **kwargs` also matches `TakesCtx`.
+# A function that takes only `*args, **kwargs` also matches `TakesCtx`. `ctx` has a default so that such a function can
+# still be called without one.
 class ContextTask[C, **P, R](AppTask[P, R]):
     def __call__(self, ctx: C = ..., *args: P.args, **kwargs: P.kwargs) -> R: ...
 

@@ -35,6 +35,6 @@ class DiscoveredCredentials(Credentials):
     nodes: Nodes = field(kw_only=True, repr=False, compare=False)
 
     def for_running_node(self) -> Credentials:
-        """Raises ConnectionLost."""
+        """Return plain credentials with the URL of a running node. Raises ConnectionLost."""
         values = {member.name: getattr(self, member.name) for member in fields(Credentials)}
         return Credentials(**{**values, "url": self.nodes.urls()[0]})

@@ -62,7 +62,10 @@ def shown_payload(payload: str) -> str:
 
 
 def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
-    """Guess from its reprs whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments."""
+    """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments.
+
+    It counts as hidden if its body is encoded, or if its reprs leave out any name or value of the arguments.
+    """
     if "args" not in document or has_hiding_signature(document):
         return True
     # A repr may escape an apostrophe.

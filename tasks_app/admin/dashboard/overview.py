@@ -26,7 +26,7 @@ ROWS_PER_PAGE: Final = 12
 GROUPS: Final = {"application": _("Application"), "queue": _("Queue"), "handler": _("Handler")}
 PERIODS: Final = {"hour": _("Last hour"), "day": _("Last 24 hours"), "week": _("Last 7 days")}
 
-HARMLESS_WAIT_MS: Final = 10_000
+HARMLESS_WAIT_MS: Final = 10_000  # The trend treats any shorter queue wait as this long.
 _LABELS: Final = {"worse": _("Getting worse"), "better": _("Improving"), "stable": _("Stable")}
 
 
@@ -35,7 +35,7 @@ class Selection:
     """What the query string selects. `scope` is one of the user's applications or queues; None means all."""
 
     period: throughput.Period
-    by: str
+    by: str  # what the breakdown groups by: a key of GROUPS
     scope: Application | Queue | None
 
     @property
@@ -229,6 +229,7 @@ def trend(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> dict[s
 
 
 def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tuple[Count, Count]:
+    """Counts the `times` in the last `minutes`, and in as many minutes before those."""
     ages = [max(0, now_us - at) / MINUTE_US for at in times]
 
     def between(start: float, end: float) -> Count:

@@ -23,24 +23,24 @@ _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")
 _ANY_WHITESPACE: Final = r"(?:\s|\\[nrt])+"  # Pages show a line break in a string as a space.
 _NOT_IN_NAME: Final = r'(?![^"\\]*"\s*:)'  # A colon follows the string of a member's name.
-VALUE_CHARACTERS_MAX: Final = 200  # The engines limit the size of a pattern.
+VALUE_CHARACTERS_MAX: Final = 200  # of the text in `value_contains`. The engines limit the size of a pattern.
 _PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
 # Matches the tasks whose payload is not hidden. `is_sensitive` is true or NULL. Every Celery message contains the text
 # MESSAGE_MARK, and it also contains SHOWN_MARK if its caller has hidden nothing.
 HAS_SHOWN_PAYLOAD: Final = Q(is_sensitive=None) & (~Q(payload__contains=MESSAGE_MARK) | Q(payload__contains=SHOWN_MARK))
 
-# The engines limit the size of a pattern, and MySQL the work of one match.
+# The limits of a search for an argument. The engines limit the size of a pattern, and MySQL the work of one match.
 TERM_CHARACTERS_MAX: Final = 128
-PAYLOAD_CHARACTERS_MAX: Final = 10_000
+PAYLOAD_CHARACTERS_MAX: Final = 10_000  # Only this much of each payload is searched.
 _DEPTH_MAX: Final = 8  # how deeply the arguments before the match may be nested; the pattern cannot recurse
 
-_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")
+_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")  # name=value
 _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 _QUOTED: Final = re.compile(r"""(["'])(.*)\1""")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CONSTANTS: Final = {"true": "true", "false": "false", "null": "null", "none": "null"}
 _STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'
-_PLAIN: Final = r'[^"\[\]\{\}]*'
+_PLAIN: Final = r'[^"\[\]\{\}]*'  # text without strings and brackets
 # The start of the object in which Orbit or Celery wraps a value that JSON lacks, such as a UUID.
 _TYPE_MARK: Final = r'\{\s*(?:"\$orbit\.typed"|"__type__"\s*:\s*"[^"]*"\s*,\s*"__value__")\s*:\s*'
 
@@ -69,6 +69,7 @@ LongTextField.register_lookup(_Unspaced)
 def json_contains(field: str, text: str) -> Q:
     """Matches JSON that contains `text`, with any whitespace around JSON's punctuation."""
     pieces = _PUNCTUATION.split(text)
+    # A *phrase* is a piece between punctuation marks that has whitespace inside, such as `"New York"`.
     phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
     as_typed = _in_any_spelling(f"{field}__contains", text)
     # Without punctuation, the text has no optional whitespace. With too many phrases, the condition would be too large.
@@ -80,7 +81,7 @@ def json_contains(field: str, text: str) -> Q:
 
 
 def payload_contains(text: str) -> Q:
-    """Of a hidden Celery message, only the headers are searched."""
+    """Matches the tasks whose shown payload contains `text`. Of a hidden Celery message, only the headers count."""
     # In a `chord_unlock` task that Orbit 1.6.0 stored, the headers quote another task's arguments, which may be hidden.
     in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')
     return json_contains("payload", text) & (HAS_SHOWN_PAYLOAD | Q(in_headers, is_sensitive=None))
@@ -178,7 +179,7 @@ def _literals(search_value: str) -> list[str]:
 
 
 def _value_pattern(literals: list[str]) -> str:
-    """Matches any of the literals, also as Orbit or Celery writes a typed value, such as a UUID or a decimal."""
+    """Matches any of the literals, also after `_TYPE_MARK`, in Celery's `{"hex": …}`, or with a decimal's `E-0`."""
     return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 
 

@@ -3,6 +3,9 @@
 A *small* selection lists each task's ID and revision. A *large* one has more than `FORM_TASKS_MAX` tasks, so it has
 only the list's query string and the time at which the page was rendered. "Run now" has two pages, of which one includes
 the delayed tasks.
+
+An `action` is the slug in a page's URL, and stands for a `BulkVerb`. `listing` is the task list with the page's filters
+and search. Its `scan` says how the matches are found, including the *search mode*: what the search term is taken to be.
 """
 
 import uuid
@@ -63,6 +66,7 @@ _VERBS: Final = {
     WITHOUT_DELAYED: BulkVerb.RUN_NOW,
     WITH_DELAYED: BulkVerb.RUN_NOW,
 }
+# The domain's class for each verb. Its `STATES` and `ELIGIBLE` say which tasks the verb applies to.
 _ACTIONS: Final[dict[BulkVerb, type[bulk_actions.Verb]]] = {
     BulkVerb.REPLAY: bulk_actions.Replay,
     BulkVerb.DISMISS: bulk_actions.Dismiss,
@@ -73,14 +77,17 @@ _CONFIRMATION: Final = "tasks_app_bulk"
 
 
 class Selection(NamedTuple):
+    """What a confirmation page showed. A large selection has a `query`, and a small one has `revisions`."""
+
     user: str
     verb: str
     key: str  # makes a form that is sent twice store one operation
     revisions: list[tuple[str, int]]  # task ID, revision
-    query: str | None = None  # the query string of a large selection
+    query: str | None = None  # the query string with which a large selection is read again
     rendered_at_us: int = 0
-    search_mode: str | None = None
-    listed_by: str | None = None  # the query string of a small selection
+    search_mode: str | None = None  # of a large selection
+    # The query string of a small selection. It does not select tasks, but a standing cancel must have these filters.
+    listed_by: str | None = None
 
 
 def _is_large(selection: Selection) -> bool:
@@ -88,7 +95,7 @@ def _is_large(selection: Selection) -> bool:
 
 
 class BulkForm(forms.Form):
-    drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
+    drawn = forms.CharField(widget=forms.HiddenInput)  # the Selection that the page showed, signed
     children = forms.BooleanField(
         label=_("Also cancel their children"),
         initial=True,
@@ -175,7 +182,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         if form.is_valid():
             try:
                 bulk_id = self._store(request, listing, selection, form)
-                if bulk_id is None:
+                if bulk_id is None:  # No task was left to cancel, so there is no operation to show.
                     return redirect(f"{self.address('changelist')}?{list_query(request)}")
                 return to_operation(request, bulk_id)
             except IdempotencyConflict:
@@ -186,6 +193,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         return self._confirmation(request, listing, form, selection)
 
     def _select(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> HttpResponse:
+        """Reads the tasks that match now, and renders their confirmation page."""
         user = operator_of_request(request).name
         key = str(uuid.uuid4())
         now_us = database_now_us()
@@ -206,9 +214,11 @@ class BulkSelectionPages(OrbitModelAdmin):
     ) -> QuerySet[Task]:
         """Returns the tasks that `verb` applies to, filtered by namespace or queue so that an index can be used."""
         action = _ACTIONS[verb]
+        # A filter by tag has `candidates`, which may name the matches' IDs. That is faster, and changes no result.
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
-        # If the list shows the dead letters, a replay uses their index too, as a dismissal always does.
+        # Only dead letters can be dismissed. Their column `attention` is DEAD, and its index begins with the namespace.
+        # A replay uses that index too if the list has the filter "Needs attention".
         replays_dead_letters = verb is BulkVerb.REPLAY and bool(request.GET.get("attention"))
         if verb is BulkVerb.DISMISS or replays_dead_letters:
             return tasks.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
@@ -221,13 +231,17 @@ class BulkSelectionPages(OrbitModelAdmin):
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
         column = {BulkVerb.CANCEL: "created_at", BulkVerb.RUN_NOW: "updated_at"}.get(verb, "finished_at")
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
-        # If another search mode applies now than when the page was rendered, the operator has not seen its matches.
+        # A search settles on one mode if it finds a decisive match, such as an ID, so the mode can change with the
+        # data. The operator has not seen the new mode's matches.
         return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
 
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
-        """Returns the operation's ID, or None for a cancel of only follow-up tasks."""
+        """Stores the operation and returns its ID, or None for a cancel of only follow-up tasks.
+
+        An operation has at most `bulk.SELECTED_MAX` tasks, and `left_out` counts the matches beyond those.
+        """
         revisions, left_out = selection.revisions, 0
         if _is_large(selection):
             tasks = self._large_selection(request, listing, selection)
@@ -305,8 +319,9 @@ def _store_cancel_by_filter(
 ) -> str | None:
     """Stores a cancel of the selected tasks, and a standing cancel with the same filters.
 
-    Follow-up tasks of canceled tasks are left out, because a repeated cancel would otherwise stop the reaction to the
-    first one.
+    Canceling a task can submit its `on_failure` task, which may match the same filters. Such follow-up tasks are left
+    out, so that repeating a cancel does not cancel them. If no task remains, this returns None instead of the
+    operation's ID.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, standing_cancel = standing_cancel_of(
@@ -416,7 +431,11 @@ def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -
 
 
 def selected_list(model_admin: OrbitModelAdmin, request: HttpRequest) -> KeysetChangeList:
-    """Returns the task list with this page's filters and search."""
+    """Returns the task list with this page's filters and search.
+
+    It also removes `LIST_FILTERS`, which only leads back to the list, from `request.GET`. Later code can therefore
+    treat `request.GET` as the selection's filters.
+    """
     filters = request.GET.copy()
     filters.pop(LIST_FILTERS, None)
     request.GET = filters  # type: ignore[assignment]

@@ -38,7 +38,7 @@ _SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep 
 
 def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
     is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
-    kind = "dealt" if is_handled else task.state.lower()
+    kind = "dealt" if is_handled else task.state.lower()  # "dealt" is the style of a replayed or dismissed task
     label = state_text(task, is_suspended=is_suspended)
     if is_suspended or task.state == TaskState.RESERVED:
         hint = _SUSPENDED if is_suspended else _RESERVED
@@ -86,5 +86,6 @@ def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def run_time_text(task: Any, now_us: int) -> str:
+    # A task has a `started_at` only while it is running.
     run_us = task.run_us if task.started_at is None else now_us - from_datetime(task.started_at)
     return EMPTY if run_us is None else duration_text(max(0, run_us))

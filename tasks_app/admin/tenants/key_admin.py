@@ -67,6 +67,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("queue"))
     def shown_queue(self, key: Any) -> str:
+        # The list sets `shows_namespace` on each row if it can show more than one namespace.
         return str(key.queue if key.shows_namespace else key.queue.name)
 
     def routes(self) -> list[Route]:
@@ -88,6 +89,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return redirect(key_links.page(queue_id, name))
 
     def busiest_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
+        """Shows the counts that a queue's page leaves out if they take long. `counts_view` does so for one key."""
         self.authorize(request)
         if (queue := _own_queue(request, queue_id)) is None:
             raise Http404
@@ -115,10 +117,11 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return super().get_queryset(request).filter(key_summary.HAS_SETTINGS | Q(held_until__gt=process_now_us()))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Lists every queue, because the index of keys starts with the queue."""
+        """Returns the search's condition. It names every queue, because the index of keys starts with the queue."""
         return [Q(queue_id__in=list(Queue.objects.values_list("pk", flat=True)), fairness_key=term)]
 
     def complete(self, rows: list[Any]) -> None:
+        """Gives each row of the list the `pk` that links to its page."""
         for key in rows:
             key.pk = key_links.object_id(key.queue_id, key.fairness_key)
 

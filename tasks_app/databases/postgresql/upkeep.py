@@ -42,10 +42,11 @@ _SIZE: Final = """
     FROM pg_class WHERE relkind = 'r' AND (relnamespace = current_schema()::regnamespace OR relname ~ '^orbit_outbox_')
 """
 
-KEY: Final = int.from_bytes(b"orbitmig")
+KEY: Final = int.from_bytes(b"orbitmig")  # of the migration lock
 POLL_SECONDS: Final = 0.2
 
-DATED_SECONDS_MAX: Final = 7 * 86_400  # transaction ids wrap around, so much older ones cannot be compared
+# How far back the audit log is searched. Transaction IDs wrap around, so much older ones cannot be compared.
+DATED_SECONDS_MAX: Final = 7 * 86_400
 
 # Selects (name, horizon, start time or NULL) of each holder.
 # - While a writing transaction is open, in any database, its ID is the horizon of every reader that begins later. Only
@@ -121,11 +122,14 @@ class PostgreSQLUpkeep(Upkeep):
         return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if durable else 'fsync off'}"
 
     def probe(self, run: Callable[[str], object]) -> None:
-        """The UPDATE matches no row, but the server refuses it whenever it would refuse a new task."""
+        """Checks that the database accepts writes.
+
+        The UPDATE matches no row, but the server refuses it whenever it would refuse a new task.
+        """
         try:
             run("UPDATE orbit_application SET running = running WHERE application_id = ''")
         except ProgrammingError as error:
-            if sqlstate(error) != NO_SUCH_TABLE:
+            if sqlstate(error) != NO_SUCH_TABLE:  # The database may not be migrated yet.
                 raise
 
     @contextmanager
@@ -175,6 +179,7 @@ def migration_lock(connection: BaseDatabaseWrapper, waiting: Callable[[], None])
 
 
 def snapshot_held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int]:
+    """Returns the holders that have kept old row versions since `before_us` or earlier, each with its start time."""
     since_by_holder: dict[str, int] = {}
     estimates: dict[str, int | None] = {}
     with connection.cursor() as cursor:
@@ -284,8 +289,8 @@ def _setting_faults(server: Server) -> list[str]:
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
             " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
         )
-    # These two cannot be set per transaction. `standard_conforming_strings` is used to parse the statements before a
-    # transaction's settings take effect, and `DateStyle` to read the rows when they may have expired.
+    # These two cannot be set per transaction. Statements are parsed with `standard_conforming_strings` before a
+    # transaction's settings take effect, and rows may be decoded with `DateStyle` after those settings have ended.
     if not server.has_standard_strings:
         messages.append(
             f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"
@@ -322,7 +327,7 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
         " has_schema_privilege(id, 'CREATE'), NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = id)"
         f" FROM to_regnamespace('{SCHEMA}') AS id",
     )
-    if may_use is None:
+    if may_use is None:  # The schema does not exist.
         problem, statement = "create the schema", f"CREATE SCHEMA {SCHEMA} AUTHORIZATION {server.role}"
         is_allowed = may_create
     else:

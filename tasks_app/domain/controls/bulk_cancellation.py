@@ -33,7 +33,7 @@ from tasks_app.models import Child, Event, Task
 from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
-COUNTED_TASKS_MAX: Final = 5000
+COUNTED_TASKS_MAX: Final = 5000  # in one page of a dry run
 # The first pass reports no result for these tasks, because the second finds them again.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
 # The events with which a task stops running without having been canceled.
@@ -69,6 +69,7 @@ def cancel_page(
 def _continue_passes(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
+    """Cancels one page of the current pass. If that is the only page, the second pass follows at once."""
     began_at = database_now_us()
     cancel = replace(cancel, is_final=start.is_second_pass)
     done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
@@ -92,7 +93,6 @@ def _continue_passes(
     is_only_page = start == Position()
     if not is_only_page or is_over():
         return done, following
-    # A cancel that fits into one page makes both passes in one request.
     second, rest = _continue_passes(principal, wanted, cancel, following, is_over)
     done.update(second)
     return done, rest
@@ -101,7 +101,10 @@ def _continue_passes(
 def _position_after_first_pass_page(
     start: Position, rest: Position | None, began_at: int, *, needs_second_pass: bool
 ) -> Position | None:
-    """The second pass begins at the first page that needs it."""
+    """Returns where to continue: in the first pass, in the second, or nowhere (None).
+
+    The second pass begins at the first page that needs it. `rest` is None if this page was the last of the first pass.
+    """
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None
         deferred_after = start.after
@@ -119,6 +122,7 @@ def _cancel_next(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
     task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
+    # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
     # Canceling a task can submit its follow-up task, which may match the filter too, but is spared.
     spared: set[str] = set()
@@ -126,7 +130,7 @@ def _cancel_next(
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
     done = _cancel(principal, [task_id for task_id in task_ids if task_id not in spared], cancel, is_over)
     done.outcomes |= dict.fromkeys(spared, Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED)
-    handled = done.leading(task_ids)
+    handled = done.leading(task_ids)  # the tasks before the first one for which the time ran out
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:

@@ -20,6 +20,7 @@ from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
+# An empty outcome that asks the caller for another claim.
 _CLAIM_AGAIN = ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
 
 
@@ -29,7 +30,7 @@ class Cycle(NamedTuple):
 
 
 def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cycle:
-    """Commits the items as `attempts.move` does, and claims. `request.limit` includes the slots that the finishes free.
+    """Records the items, and claims tasks for `request`, whose `limit` includes the slots that the finishes free.
 
     If starts fail together with other items, this raises, and the caller retries each kind separately.
     """

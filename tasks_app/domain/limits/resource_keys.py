@@ -44,13 +44,13 @@ class Opened(NamedTuple):
 
 
 class Changes:
-    """A transaction's changes, by key: to the permits in use (`held`), and to the waiters of `groups`."""
+    """Collects a transaction's changes by `resource_ref`. The ledger writes them with `update_permits`."""
 
     def __init__(self) -> None:
-        self.held: dict[int, int] = defaultdict(int)
+        self.held: dict[int, int] = defaultdict(int)  # the permits taken, less those released
         # The part of `held` that may exceed the limit: a task that becomes UNKNOWN may still be running.
         self.forced: dict[int, int] = defaultdict(int)
-        self.groups: dict[int, set[Group]] = defaultdict(set)
+        self.groups: dict[int, set[Group]] = defaultdict(set)  # those that have gained or lost a waiter
 
     def __bool__(self) -> bool:
         return bool(self.held)
@@ -104,8 +104,8 @@ class Permits:
     def lock(self, resource_refs: set[int]) -> None:
         """Locks the keys in id order.
 
-        In a later call, waiting for a key that sorts before a locked one could deadlock, so it is skipped. The
-        transaction that has it then updates the tasks that wait for it.
+        In a later call, waiting for a key that sorts before a locked one could deadlock. So if another transaction has
+        locked such a key, it is skipped, and that transaction updates the key's waiters.
         """
         highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
         for ref in sorted(resource_refs - self._free.keys()):
@@ -154,6 +154,7 @@ def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
 
 
 def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
+    """Has a sweep recheck the namespace's keys that have waiters, after its limit or its policy has changed."""
     has_waiters = Exists(Task.objects.filter(resource=OuterRef("pk"), state=_READY))
     ResourceKey.objects.filter(has_waiters, namespace_id=namespace_id, recheck_at=None).update(recheck_at=tx.now_us)
 
@@ -231,6 +232,7 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
 
 
 def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) -> _Moved:
+    """Opens the first `free` waiters of each group, and hides the others."""
     opened: list[Opened] = []
     is_complete = True
     for queue_id, handler_ref in sorted(groups):
@@ -290,6 +292,7 @@ def _hide_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
 
 
 def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> _Moved:
+    """Moves the tasks to another lane, except those that another transaction has locked."""
     if not task_ids:
         return _Moved([], is_complete=True)
     rows = tx.rows(

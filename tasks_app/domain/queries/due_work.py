@@ -36,7 +36,7 @@ from tasks_app.states import Lane, TaskState
 
 
 class Due(Enum):
-    """The first kind that exists is reported."""
+    """The kinds of work that can be left. If there are several, `find` reports one of them."""
 
     TASKS = "TASKS"  # The worker runs a task, or can start one as soon as the limits allow.
     MAINTENANCE = "MAINTENANCE"  # A server has yet to fire a schedule, sweep a task or wake a parent.
@@ -52,7 +52,10 @@ def find(
     *,
     resource_keys: bool,
 ) -> Due:
-    """`handlers` are (name, version) pairs. A queue that does not exist counts as empty."""
+    """Returns what a worker still has to wait for. `resource_keys` says whether it takes tasks that have one.
+
+    `handlers` are (name, version) pairs. A queue that does not exist counts as empty.
+    """
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
     now_us = database_now_us()
@@ -129,13 +132,16 @@ def _has_closed_key(now_us: int) -> Exists:
 
 
 def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
-    """Such a task is still SCHEDULED, although the wait of its last attempt is over."""
+    """Returns the tasks that are still SCHEDULED, although the wait of their last attempt is over."""
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 
 
 def _unblocked(namespace: Namespace, now_us: int) -> QuerySet[Task]:
-    """A task that waits for a resource key is not due work, because an UNKNOWN task can keep the key indefinitely."""
+    """Returns the READY tasks whose fairness key is open, and that need no resource key or can get it now.
+
+    A task whose resource key has no free permit is left out, because an UNKNOWN task can keep the key indefinitely.
+    """
     # A task in the lane HELD waits for its resource key. It can get the key only if a recheck of the key is pending.
     is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
     gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next

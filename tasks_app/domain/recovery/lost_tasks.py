@@ -8,8 +8,8 @@ An entry's `position` is its place in the outbox, which shows the latest call of
 Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The task's ID ends
 with a *suffix* derived from the creator's idempotency key.
 
-Scheduled runs since the backup are recovered too, because a server would otherwise treat them as missed, and could
-repeat them.
+A scheduled run that was due in the lost period may have run. Left to a server, it would count as missed, and could be
+repeated.
 """
 
 from collections import Counter, defaultdict
@@ -63,6 +63,7 @@ class Entry(NamedTuple):
 
     @property
     def created_unique_task(self) -> bool:
+        """Whether its task's ID has the suffix of this entry's key, so that this call created the task."""
         return self.task_id.endswith(suffix_of(self.key))
 
 
@@ -83,6 +84,7 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entry]:
+    """Yields those of the entries without an idempotency record whose task, or only whose receipt, is lost."""
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
     # For each task that still exists: whether other calls can join it.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
@@ -194,7 +196,7 @@ def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
 
 
 def _parse_without_queue(entry: Entry) -> SubmitRequest:
-    """A dummy queue ID is used, because the queue may not exist yet."""
+    """Parses the entry's request with a dummy queue ID, because the queue may not exist yet."""
     return read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))
 
 
@@ -214,7 +216,8 @@ def _fate(period: LostPeriod, entry: Entry) -> Fate:
 
 
 def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPeriod, now_us: int) -> Submission:
-    """Keeps the digest of the original request, so that a repeat of that request is a duplicate.
+    """Returns the submission that restores the entry's task. It keeps the original digest, so that a repeat of the
+    original request is a duplicate.
 
     An UNKNOWN task loses its debounce key. Otherwise a later call could replace it, although it may have run.
     """

@@ -1,6 +1,7 @@
 """Defines the lost period and the fates that a recovery gives tasks, and notices that a restore has happened.
 
-A restore in the same location shows in a task that a client has a receipt for, but that the database does not know.
+A database that is restored in its old location does not count as a copy. The restore is noticed only when a client has
+the receipt of a task that the database does not know.
 """
 
 from enum import Enum, auto

@@ -41,7 +41,7 @@ class SequenceRow:
     head_id: str
     head_position: int
     last_position: int
-    halted_at: int | None
+    halted_at: int | None  # since when its head has been FAILED
     recheck_at: int | None
 
 
@@ -66,6 +66,8 @@ class NewHead(NamedTuple):
 
 
 class Changes:
+    """Collects the sequences whose tasks a transaction has ended or dismissed. The ledger then calls `advance`."""
+
     def __init__(self) -> None:
         self.sequence_ids: set[str] = set()
         self.leaving: set[str] = set()  # the tasks that give up their places
@@ -137,12 +139,16 @@ def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Ch
 
 
 def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool:
+    """Whether the sequence's row must be written: its head is new or has changed, or a sweep is rechecking it."""
     is_new_head = first.task_id != sequence.head_id
     return is_new_head or first.task_id in changes.tasks or sequence.sequence_id in changes.rechecked
 
 
 def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:
-    """Deletes the places of `leaving`, and finds the new heads. Starting at the old heads skips dead index entries."""
+    """Deletes the places of `leaving`, and returns each sequence's first remaining place.
+
+    The search starts at the old head's position, to skip the index entries of deleted places.
+    """
     select = (
         f"SELECT {', '.join(Place._fields)} FROM orbit_sequence_place{tx.dialect.force_index('place_in_sequence')}"
         " WHERE sequence_id = {sequence} AND position >= {start} ORDER BY position LIMIT 1"
@@ -160,6 +166,7 @@ def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewH
     for task, due_at in heads:
         now_us = max(tx.now_us, task.created_at)  # It may have been accepted after we read the clock.
         available_at = max(now_us, due_at or 0)
+        # `may_have_run` is true for a task that may have run before a restore.
         needs_sweep = task.task_id in must_wait or task.is_past_deadline(now_us) or task.may_have_run
         is_ready = task.state is TaskState.SCHEDULED and available_at == now_us and not needs_sweep
         new_heads.append(NewHead(task, available_at, is_ready))

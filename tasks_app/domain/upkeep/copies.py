@@ -43,11 +43,12 @@ class CopyGuard:
         self._passed_at = -math.inf
 
     def install(self) -> None:
-        """The database need not be reachable yet."""
+        """Makes every transaction and the readiness check call `require_original`. It needs no database yet."""
         transactions.preconditions.append(self.require_original)
         readiness.register("identity", self.require_original)
 
     def require_original(self) -> None:
+        """Raises DatabaseHeld if the database must not be used. A success is remembered for `CHECK_SECONDS`."""
         now = time.monotonic()
         if now - self._passed_at >= CHECK_SECONDS:
             self._compare()
@@ -65,8 +66,8 @@ class CopyGuard:
 
             def run(tx: Tx) -> None:
                 if row.update(fingerprint=fingerprint):
-                    # Each namespace accepts only the original project's outbox. This lets the copy's projects take
-                    # them.
+                    # Each namespace accepts only the original project's outbox. Once released, it accepts that of the
+                    # next project that starts a server.
                     Namespace.objects.exclude(outbox=None).update(outbox=RELEASED)
 
             run_idempotent_transaction(run)

@@ -33,12 +33,14 @@ from tasks_app.models.bulk import CancelRemainder
 from tasks_app.states import FINAL_STATES, LEASED, TaskState
 
 _COLUMNS: Final = f"t.task_id, t.queue_id, t.state, t.replayed_as, t.superseded_by, {MERGE_ID_SQL}"
-_WITHDRAWALS_MAX: Final = 200
+_WITHDRAWALS_MAX: Final = 200  # in one transaction
 
 ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND
 
 
 class Root(NamedTuple):
+    """How to walk below one root."""
+
     follows_replays: bool  # whether the replays of descendants are covered too
     tags: tuple[str, ...]  # The calls with one of these tags are withdrawn too.
 
@@ -54,6 +56,7 @@ class Member(NamedTuple):
 
 
 def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
+    """Returns the roots for which an earlier walk has stored a remainder."""
     stored: set[tuple[str, bool]] = set()
     for batch in in_batches(list(roots)):
         remainders = CancelRemainder.objects.filter(root_id__in=batch)
@@ -62,6 +65,7 @@ def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
 
 
 def take_remainder(root_id: str, root: Root) -> list[str]:
+    """Removes and returns the oldest batch of the root's remainder, or an empty list."""
     remainders = CancelRemainder.objects.filter(root_id=root_id, follows_replays=root.follows_replays)
     oldest = remainders.order_by("pk").first()
     if oldest is None:
@@ -89,6 +93,7 @@ class TreeWalk:
         return self._descend(parents, by_id, set(canceled_root_ids), is_whole=True)
 
     def generations_from(self, task_ids: Sequence[str]) -> Iterator[list[Member]]:
+        """Yields these descendants of the walk's only root, and then their descendants."""
         (root_id,) = self._roots
         return self._descend({}, dict.fromkeys(task_ids, root_id), set(), is_whole=False)
 
@@ -141,7 +146,8 @@ class TreeWalk:
                 if member.replayed_as and self._roots[member.root_id].follows_replays:
                     by_id[member.replayed_as] = member.root_id
             if is_whole and has_met_ended_task and not parents and not by_id:
-                # Retention may have deleted an ended task before the walk read its children.
+                # Retention may have deleted an ended task before the walk read its children. It then links those to the
+                # root, so look there once more.
                 by_id, has_met_ended_task = self._relinked(seen), False
 
     def _continued_originals(self) -> dict[str, str]:

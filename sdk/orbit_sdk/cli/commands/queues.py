@@ -30,6 +30,7 @@ KeyRate = Annotated[str | None, Option(metavar="RATE", help="Task starts of each
 Status = list[tuple[Queue, QueueStats]]
 
 KeyName = Annotated[str, Argument(metavar="KEY", help="The fairness key.")]
+# The columns of a fairness key.
 _HEADERS = ("key", "paused", "weight", "max running", "start rate", "waiting", "running", "oldest wait")
 
 

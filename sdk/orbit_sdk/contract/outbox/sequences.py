@@ -1,7 +1,8 @@
 """Keeps the order in which Orbit must accept entries: within a sequence, and after an earlier cancel.
 
-A request begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts none after one that it
-refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need no lock.
+A sequence is ordered by its entries' IDs. A batch has its oldest pending entries, without a gap. If Orbit refuses one
+of them temporarily, it also refuses the sequence's later entries in that batch. Batches can therefore be repeated,
+overlap or arrive late without changing the order, and relays need no lock.
 
 If a call with a unique key or a debounce key overtook a cancel, Orbit could merge it with the task that is about to be
 canceled. The outbox has no column for the unique key, so a call waits for the earlier cancels of all unique and
@@ -24,26 +25,29 @@ _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a c
 
 
 class _Place(NamedTuple):
+    """The state of an unsent entry that has a place."""
+
     id: int
     state: str
     queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
-    # An atomic task wrote the entry ahead of the `on_commit` callback that enqueues it. Until then it is dated in the
+    # An atomic task runs an `on_commit` callback that only enqueues before its commit, so that a crash cannot lose the
+    # entry. That entry must still wait for the callbacks before it. Until they have run, its `created_at` is in the
     # future.
     awaits_callback: bool
 
     def can_go_with(self, first: _Place) -> bool:
-        """Whether this entry can be in one request with its sequence's first.
+        """Whether this entry can be in one batch with its sequence's first.
 
-        Both need the same queue. Orbit passes over an entry of a deleted queue, which the relay would then resend out
-        of order.
+        Both need the same queue. If the first one's queue was deleted, Orbit would refuse it for good and accept this
+        one. But the relay then creates that queue again and resends the first, which would arrive second.
         """
         return self.is_due and self.queue_hash == first.queue_hash
 
 
 class Sequences:
-    """For each batch, the relay calls `choose`, and then `stop_at` for each answer that is not final."""
+    """For each batch, the relay calls `choose`, and then `stop_at` for each entry that it must send again."""
 
     def __init__(self, table: OutboxTable) -> None:
         self._table = table
@@ -87,7 +91,10 @@ class Sequences:
         return digest in self._stopped_at and entry_id > self._stopped_at[digest]
 
     def remove_sent(self, changes: Mapping[int, Changes]) -> None:
-        """Delete the places of sent entries. A refused entry keeps its place, so that it can be resent in order."""
+        """Delete the places of sent entries. `changes` has the new column values of each entry, by ID.
+
+        A refused entry keeps its place, so that it can be resent in order.
+        """
         sent = [entry_id for entry_id, change in changes.items() if change.get("state") == "SENT"]
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
@@ -99,9 +106,10 @@ class Sequences:
         return dict(self._table.execute(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
     def _in_order(self, batch: Sequence[Entry]) -> Iterator[int]:
-        """Yield the batch's IDs, replacing each entry of a sequence with that sequence's next oldest.
+        """Yield the IDs to send. The batch's first entry of a sequence gives way to that sequence's oldest, and so on.
 
-        If a sequence's first entry is not due, its entries are postponed, or they would fill later batches.
+        If a sequence's oldest entry is not due, the batch's entries of it are postponed, or they would fill later
+        batches.
         """
         entries_per_sequence = Counter(self._digests.values())
         oldest = self._oldest(entries_per_sequence)
@@ -181,22 +189,25 @@ def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
 
 
 class CancelWaits:
-    """Delays the entries that follow a cancel.
+    """Keeps entries out of a batch while an earlier cancel is pending.
 
-    Such an entry stays due for one round, in which the cancel is usually delivered. After that, or if the cancel is
-    postponed, the entry is postponed too, so that it does not fill the batches.
+    Such an entry is left out of one batch but stays due, because the cancel is usually delivered before the next. After
+    that, or if the cancel is postponed, the entry is postponed too, so that it does not fill the batches.
     """
 
     def __init__(self, table: OutboxTable) -> None:
         self._table = table
-        self._waiting: set[int] = set()  # in the current batch
-        self._waited: set[int] = set()  # in the previous batch
+        self._waiting: set[int] = set()  # the entries that were left out of the current batch
+        self._waited: set[int] = set()  # the same for the previous batch
 
     def begin_batch(self) -> None:
         self._waited, self._waiting = self._waiting, set()
 
     def sendable(self, batch: Sequence[Entry]) -> list[Entry]:
-        """Return the entries that no cancel precedes. Cancels are read last, to see those committed with an entry."""
+        """Return the entries that need not wait for a cancel.
+
+        The cancels are read after the batch, so that one that was committed together with an entry is seen.
+        """
         calls = [entry for entry in batch if not entry.is_canceled]
         unique_or_debounced = [
             entry.id for entry in calls if entry.debounce_group is not None or _UNIQUE in entry.request

@@ -37,6 +37,7 @@ class OrbitCeleryConfig(AppConfig):
         register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> TaskLibrary | None:
+        """Give `manage.py orbit` Celery's tasks, if `alias` is the backend in TASKS that Celery uses."""
         from orbit_sdk.contrib.celery.project import orbit_backend
         from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 

@@ -1,7 +1,7 @@
 """Keeps the tasks of a sequence in order, and those that share a unique key or a debounce key apart.
 
-A task's `place` is its rank in its sequence. `due_at_turn` is set only while it waits behind the head, and keeps its
-original due time.
+A task's `place` is its rank in its sequence. While it waits behind the head, `due_at_turn` keeps the time at which it
+would otherwise be due. At other times that is None. `tasks` is always in the order of creation.
 """
 
 from collections.abc import Collection, Mapping
@@ -56,6 +56,7 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
 
 
 def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
+    """Refuse a task that has the sequence key of an unfinished ancestor."""
     ancestor = task
     while task.sequence_key is not None and ancestor.parent_task_id is not None:
         ancestor = tasks[ancestor.parent_task_id]
@@ -69,8 +70,9 @@ def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
 def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
     """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
 
-    The replay of a task that halts its sequence may *borrow* the key: it ignores the tasks that wait in a sequence.
-    If it joined one of those, neither would ever run. A borrower is the holder only if there is no other.
+    `may_borrow` ignores the tasks that wait in a sequence. It is for the replay of a task that halts its sequence: if
+    the replay joined one of those, neither would ever run. Such a replay, a *borrower*, is itself the holder only if
+    there is no other.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*NOT_STARTED, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
@@ -100,6 +102,7 @@ def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
     for other in others:
         if other is task:
             is_newer = True
+        # An UNKNOWN task counts as running while its reconcile function has yet to decide.
         elif other.state is TaskState.RUNNING or other.is_asked_about:
             return True
         # A task that waits for its next attempt goes before one that has never started. Of two that have started, the

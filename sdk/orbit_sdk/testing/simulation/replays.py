@@ -72,6 +72,7 @@ def _has_never_started(child: TaskRow) -> bool:
 
 
 def receipt_for_repeat(child: TaskRow, document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the receipt of an inherited child that a replay submits again. The call must be the same."""
     compared = ["handler", "handler_version"] if child.erased_at else ["handler", "handler_version", "payload"]
     if any(canonical(child.document[name]) != canonical(document[name]) for name in compared):
         message = "the key was used with different content by the task that the parent replays"

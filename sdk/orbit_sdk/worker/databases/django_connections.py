@@ -28,6 +28,7 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
 _thread = threading.local()
+# In a test: how many atomic blocks the test has open, by alias, and the aliases on which it has a transaction.
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
 _borrowed_transactions: ContextVar[frozenset[str]] = ContextVar("orbit_borrowed_transactions", default=frozenset())
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads, which a fork must disown
@@ -91,6 +92,7 @@ def has_own_transaction() -> bool:
 
 
 def _has_left_autocommit(connection: Any, borrowed_transactions: frozenset[str]) -> bool:
+    """Whether the task has begun a transaction on a connection that was in autocommit mode."""
     began_in_autocommit = connection.alias not in borrowed_transactions and connection.settings_dict["AUTOCOMMIT"]
     return began_in_autocommit and _is_in_transaction(connection)
 
@@ -244,6 +246,7 @@ def reset_connections(*, keeps_own: bool = False) -> None:
 
 
 def _reset(connection: Any, keeps_own: bool) -> bool:
+    """Reset one connection. Return False if Django's object for it must be replaced."""
     connection.queries_log.clear()
     guard = guard_of(connection)
     if guard is not None:
@@ -268,15 +271,16 @@ def _reset(connection: Any, keeps_own: bool) -> bool:
 
 @cache
 def serialize_transactions(connections: Any) -> None:
+    """Make SQLite connections take the write lock when a transaction begins, and wait long enough for it."""
     import_module("django.db.backends.signals").connection_created.connect(_wait_for_writers)
     for connection in connections.all(initialized_only=True):
         _wait_for_writers(connection)
 
 
 def _wait_for_writers(connection: Any, **signal_arguments: Any) -> None:
-    # The project's own `OPTIONS` take precedence.
     if connection.vendor != "sqlite" or connection.connection is None:
         return
+    # The project's own `OPTIONS` take precedence.
     options = connection.settings_dict["OPTIONS"]
     if options.get("transaction_mode") is None:
         connection.transaction_mode = "IMMEDIATE"

@@ -46,7 +46,7 @@ def find_answer(
 ) -> Answer:
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
-    # An atomic task's inquiry submits the children in its completion record.
+    # Only an atomic task's inquiry gets a publisher, to submit the children that its completion record lists.
     context = Context(
         attempt_id=inquiry.attempt_id,
         fencing_token=inquiry.fencing_token,
@@ -82,7 +82,10 @@ def _find_answer(
 
 
 def wait_in_lasting_loop(awaitable: Awaitable[object], task: OfferedTask) -> object:
-    """For Django's async tasks. The async ORM uses this thread's connections."""
+    """Run a Django task's async reconcile function, and return its result.
+
+    The async ORM uses this thread's connections.
+    """
 
     async def call() -> object:
         return await awaitable
@@ -162,6 +165,7 @@ class InquiryThreads:
         self._running: set[Inquiry] = set()
 
     def start_taken(self) -> None:
+        """Start a thread for each inquiry that the protocol has accepted since the last call."""
         while self._inquiries.taken:
             self._start(self._inquiries.taken.popleft())
 

@@ -48,13 +48,13 @@ class Profile:
     capacity: int  # The most attempts that it takes at once, running or waiting for a slot.
     queue_ids: Sequence[str]
     handlers: Sequence[tuple[str, str]]
-    resource_keys: bool = True
+    resource_keys: bool = True  # It takes tasks that have a resource key.
     normal_reserved_slots: int = 0  # The part of `capacity` that tasks with a priority above 0 may not use.
     max_starts: int | None = None  # The limit of `--max-tasks`.
     replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
     keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None
-    late_results: bool = True
+    late_results: bool = True  # It reports a success even after the lease was lost.
     reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)
 
     def hello(self, capacity: int, session_id: str | None, *, may_start: bool = True) -> str:
@@ -99,7 +99,7 @@ class Request:
     kind: str
     subjects: Sequence[Any]
     sent_at: float = 0.0
-    size: int = 0
+    size: int = 0  # of its frame, in bytes
 
 
 class Requests:
@@ -121,7 +121,10 @@ class Requests:
 
     @property
     def has_room_for_progress(self) -> bool:
-        """Whether a renewal may be sent just for its progress. A server may delay replies to frequent renewals."""
+        """Whether a renewal may be sent only to report progress.
+
+        A server may delay its replies to frequent renewals, so these may use only a third of the unanswered frames.
+        """
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
         return self.has_room_for("renew") and renewals < _IN_FLIGHT_MAX // 3
 
@@ -161,6 +164,7 @@ class Requests:
         *,
         sent_at: float = 0.0,
     ) -> str:
+        """Remove as many subjects from `queue` as fit into one request, at least one, and return its frame."""
         subjects: list[_Reported] = []
         items: list[msgspec.Raw] = []
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
@@ -189,7 +193,7 @@ def read_frame(text: str) -> server_frames.ServerMessage | str:
 
 class _Head(msgspec.Struct):
     type: str
-    re: int | None = None
+    re: int | None = None  # in a reply, the `seq` of its request
 
 
 def members_of(part: msgspec.Struct, numbers: Numbers) -> dict[str, Any]:
@@ -218,14 +222,14 @@ def release_item(attempt: Attempt) -> worker_frames.ReleaseItem:
 
 
 def log_item(attempt: Attempt) -> worker_frames.LogItem:
-    """This removes the lines from the attempt."""
+    """Take the attempt's unsent log lines, and return them as an item."""
     unsent, attempt.log = attempt.log or LogBuffer(), None
     dropped = min(unsent.dropped, worker_frames.LOG_LINES_DROPPED_MAX)
     return worker_frames.LogItem(attempt.attempt_id, attempt.fencing_token, unsent.text, dropped)
 
 
 def renewal_item(attempt: Attempt) -> worker_frames.RenewItem:
-    """This removes the progress from the attempt."""
+    """Return the item that renews the lease. It takes the attempt's unsent progress with it."""
     unsent, attempt.progress = attempt.progress, None
     progress = None if unsent is None else worker_frames.Progress(*unsent)
     return worker_frames.RenewItem(attempt.attempt_id, attempt.fencing_token, progress)

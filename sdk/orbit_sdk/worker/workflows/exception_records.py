@@ -24,7 +24,7 @@ class ExceptionRecord(TypedDict):
     args: list[object]
     attributes: dict[str, object]
     objects: dict[str, dict[str, int]]  # Other attributes' integer members, such as a response's status code.
-    members: list[ExceptionRecord]
+    members: list[ExceptionRecord]  # of an exception group
     is_complete: bool  # whether every argument and attribute comes back unchanged
 
 
@@ -65,6 +65,7 @@ def rebuilt(record: ExceptionRecord) -> Exception:
 
 
 def is_faithful(error: Exception, record: ExceptionRecord) -> bool:
+    """Whether the rebuilt `error` has the original's class, arguments and attributes."""
     return record["is_complete"] and _path(type(error)) == record["classes"][0]
 
 
@@ -83,7 +84,10 @@ def _instance(kind: type[Exception], record: ExceptionRecord) -> Exception:
 
 
 def _stand_in(kinds: tuple[type[Exception], ...], message: str) -> type[Exception]:
-    """Create a subclass with a fixed message. A function may have defined its base several times."""
+    """Create a subclass of all `kinds`, with their name and a fixed message.
+
+    Several classes have the same name if a function defines one each time that it is called.
+    """
     names = {"__module__": kinds[0].__module__, "__qualname__": kinds[0].__qualname__}
     return type(kinds[0].__name__, kinds, {**names, "__str__": lambda self: message, _STAND_IN: True})
 

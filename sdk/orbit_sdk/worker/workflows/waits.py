@@ -1,8 +1,12 @@
 """Suspends a task until a deadline, a signal or the end of its children, with the same outcome in every attempt.
 
-A timeout is recorded, or a late signal would make a later attempt take another path. The first wait for a single signal
-is named after it. A repeated wait, or one for several signals, has a numbered name. `admit` precedes each new wait, and
-raises if the task was canceled.
+A timeout is recorded, or a late signal would make a later attempt take another path. A task may wait for the same
+signal again after a timeout, so each wait's record needs its own name:
+
+- The first wait for a single signal is named after that signal. It records only its deadline, if it has one.
+- A repeated wait, or one for several signals, has a numbered name. Its record lists the signals and the deadline.
+
+`admit` is called before each new wait, and raises if the task was canceled.
 """
 
 from collections import Counter
@@ -38,7 +42,7 @@ class Waits:
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         # A short sleep needs no record, but a deadline from an earlier attempt still applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
-            # While the attempt may still be repeating an earlier one's path, this sleep does not count as new.
+            # Until a later attempt writes a record, it may only be repeating this sleep, which is then not a new wait.
             if not self._journal.is_resuming:
                 admit()
             yield Call(pause, (max(0.0, seconds),))
@@ -90,13 +94,15 @@ class SignalWaits:
         self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
 
     def next_name(self, signals: Sequence[str], scope: str | None) -> str:
+        """Return the name of a new wait's record. Raises DuplicateStep unless the previous such wait has timed out."""
         key = frozenset(signals)
         is_first = key not in self._has_timed_out
         if not is_first and not self._has_timed_out[key]:
             raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
         self._has_timed_out[key] = False
         self._numbers[key, scope] += 1
-        # A wait inside a skipped step may have timed out under the signal's name. This wait then gets a numbered name.
+        # A wait inside a step that this attempt skips may have used the signal's name already. Its timeout must not
+        # count for this wait, which then gets a numbered name.
         first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
         is_first_for_one_signal = len(signals) == 1 and is_first
         if is_first_for_one_signal and not step_codec.is_timeout_in_other_step(first_timeout, scope):
@@ -122,7 +128,8 @@ class SignalWaits:
             return received
 
         until = yield from self._deadline(name, signals, seconds)
-        # An attempt gets the signals only at its start, so the deadline is compared with that time, and not the clock.
+        # An attempt gets the signals only at its start, so one that was woken before the deadline can lack a signal
+        # that arrived in time. The deadline is therefore compared with `woken_at`, and not with the clock.
         if until is None or self._waits.woken_at < until:
             admit()
             if len(signals) > 1:
@@ -152,9 +159,10 @@ class SignalWaits:
 
     @property
     def refusal(self) -> Fail | None:
-        """The error that fails the task if its branches together wait for more signals than Orbit watches.
+        """The error that fails the task if its branches together wait for more signals than Orbit watches, or None.
 
-        A wait for one signal is then merely delayed, but a wait for any of several could hang.
+        A wait for one signal is then merely delayed. But a wait for any of several could hang, if only a signal that
+        Orbit does not watch ever arrives.
         """
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):
             return None

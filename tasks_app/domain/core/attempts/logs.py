@@ -1,4 +1,7 @@
-"""Stores and reads what handlers log. Each attempt has one row with its newest lines, which a crash may lose."""
+"""Stores and reads what handlers log. Each attempt has one row with its newest lines.
+
+Lines may be lost when a worker or a server dies. No task depends on them.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +15,7 @@ from tasks_app.domain.core.records.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LOG_BYTES_MAX
 
-ATTEMPTS_MAX: Final = 20
+ATTEMPTS_MAX: Final = 20  # Only the logs of a task's latest attempts are returned.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,7 @@
 """Works out how many tasks a claim may take, from the limits of its queues and their application.
 
-The limits are read without locks. If they are out of date, the transaction's guarded updates raise `RunningLimit`.
+The limits are read without locks. The transaction checks them again when it updates the counters, and raises
+`RunningLimit` if the claim has exceeded one.
 """
 
 from collections.abc import Mapping
@@ -41,12 +42,19 @@ class Limits:
 
 @dataclass(slots=True)
 class Contention:
-    spares: int = 0
-    passed: set[str] = field(default_factory=set)  # Reads may still show these tasks.
+    """What a claim knows about concurrent claims, which may lock its candidates first."""
+
+    spares: int = 0  # how many to read
+    passed: set[str] = field(default_factory=set)  # the IDs of passed tasks, which later reads may still return
 
 
 @dataclass(slots=True)
 class Fairness:
+    """Which queues have fairness keys, and whether the worker may take another task of a slow key.
+
+    A key is identified by (queue, fairness key).
+    """
+
     queues: set[str] = field(default_factory=set)  # those that have tasks with fairness keys
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
@@ -68,16 +76,16 @@ class Fairness:
 class Capacity:
     """How many more tasks a claim may take. A queue is *open* while it has capacity."""
 
-    remaining: int = 0
-    urgent_left: int = 0
+    remaining: int = 0  # in all queues together
+    urgent_left: int = 0  # how many of those may have a priority above 0
     by_queue: dict[str, int] = field(default_factory=dict)
-    weights: dict[str, int] = field(default_factory=dict)
+    weights: dict[str, int] = field(default_factory=dict)  # by which the open queues share the claim
     has_tiers: bool = False  # the namespace is STRICT
     paused_handlers: frozenset[int] = frozenset()
 
     reason: EmptyReason | None = None  # why the first closed queue is closed
     retry_at: int | None = None  # when a start rate or a hold allows the next start
-    may_have_more: bool = False  # The search for tasks stopped early.
+    may_have_more: bool = False  # The claim stopped before it had seen all tasks that it might take.
 
     limits: Limits = field(default_factory=Limits)
     contention: Contention = field(default_factory=Contention)
@@ -120,8 +128,9 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
     application_id = request.claimant.application_id
     starts = read_budgets(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
-    # If several reasons apply, the first of these is reported: a pause, a concurrency limit, a start rate. So the
-    # application's reason is returned only if some queue has no earlier one.
+    # An empty claim reports one reason. A pause goes before a concurrency limit, and that before a start rate. So the
+    # application's limit is the reason only if some queue is not paused, and its start rate only if some queue is
+    # neither paused nor full.
     unpaused = [row for row in rows if not row.paused]
     limit = request.limit
     if application.free_permits is not None:

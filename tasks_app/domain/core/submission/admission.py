@@ -54,7 +54,10 @@ class QueueRow(NamedTuple):
     has_standing_cancels: bool  # in its namespace, that may cover one of the submissions
 
     def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
-        """Returns the error if no further task fits. This only avoids writes: the ledger enforces the quotas."""
+        """Returns the error if no further task fits.
+
+        This check only avoids writes. The ledger enforces the quotas when it updates the counters.
+        """
         if self.max_unfinished is not None and self.unfinished + added_to_queue >= self.max_unfinished:
             return errors.QueueFull()
         limit = self.application_max_unfinished
@@ -64,8 +67,10 @@ class QueueRow(NamedTuple):
 
 
 class Snapshot(NamedTuple):
+    """What a transaction has read to decide on its submissions."""
+
     principal: Principal
-    records: Mapping[str, duplicates.Record]
+    records: Mapping[str, duplicates.Record]  # by idempotency key
     queues: Mapping[str, QueueRow]
     resource_refs: Mapping[str, int]
     parents: Mapping[str, TaskRow]  # locked
@@ -101,8 +106,8 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         submission = candidate.submission
         if submission.key in new_by_key or submission.key in snapshot.merges.unique_keys.joined:
             break
-        # A call must not overtake a refused one of its sequence. Debounced calls need no such check: they share a
-        # queue, whose quota refuses the later call too.
+        # A call must not overtake a refused one of its sequence. The same holds in a debounce group, but needs no
+        # check: its calls share a queue, so a quota that has refused one refuses the later ones too.
         is_in_sequence = submission.request.sequence_key is not None
         if is_in_sequence and sequence_places.follows_refusal(submission, refused_with_unused_key):
             break
@@ -134,7 +139,10 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
 
 
 def _task_to_insert(tx: Tx, snapshot: Snapshot, new: NewTask, added_by_queue: Counter[str]) -> NewTask | None:
-    """Returns the task to insert, or None if the earlier candidates have left no room for it under a quota."""
+    """Returns the task to insert and counts it in `added_by_queue`, or None if it no longer fits a quota.
+
+    `_decide` has checked the quotas without the earlier candidates, and this checks them with those.
+    """
     submission, task, canceled_by = new
     if canceled_by is not None or new.has_expired:
         return new
@@ -204,14 +212,17 @@ def _quota_error(
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
-    """Sets `restored_at` if the submitting task may have run before a restore."""
+    """Marks the new task if the task that submits it may have run before a restore.
+
+    The mark, `restored_at`, is the time of the recovery. It comes from the request's restore token, or from the parent.
+    """
     if submission.request.restore_token is not None:
-        # The token is a recovery's time, and becomes the task's fencing token. It must not be in the future, because a
-        # later recovery marks only the tasks with lower tokens.
+        # The mark becomes the task's fencing token. It must not be in the future, because a later recovery marks only
+        # the tasks with lower fencing tokens.
         token = min(int(submission.request.restore_token), tx.now_us)
         return replace(submission, restored_at=max(token, submission.restored_at))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")
-    # A recovery has already decided whether a lost child may have run.
+    # With `recovered_id`, the recovery itself submits a task that the backup lacks, and has decided on its mark.
     if parent is None or parent.restored_at is None or submission.recovered_id is not None:
         return submission
     return replace(submission, restored_at=parent.restored_at)
@@ -294,7 +305,7 @@ def _build_task(
         created_at=tx.now_us,
         updated_at=tx.now_us,
         retry=request.retry,
-        sequence_continues=request.sequence_on_failure == CONTINUE or None,
+        sequence_continues=request.sequence_on_failure == CONTINUE or None,  # The column is true or NULL.
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
         tags=_tags(submission, parent),
         **stored_options(request, fairness_key=_fairness_key(request, parent)),

@@ -1,6 +1,6 @@
 """Converts what relays before 2.0 submit for a call that was canceled unsent. No other module knows its form.
 
-Such a *placeholder* is the call with a reserved delay and deadline, and its idempotency record has that digest.
+Such a *placeholder* is the call with a special delay and deadline. Its idempotency record has the digest of that form.
 """
 
 from dataclasses import replace
@@ -18,6 +18,7 @@ _EXPIRES_IN_MS: Final = _DELAY_MS + 1
 
 
 def converted(submission: Submission) -> Submission:
+    """Returns a placeholder as a tombstone, and any other submission unchanged."""
     if (submission.request.delay_ms, submission.request.expires_in_ms) != (_DELAY_MS, _EXPIRES_IN_MS):
         return submission
     request = structs.replace(submission.request, delay_ms=None, expires_in_ms=None)

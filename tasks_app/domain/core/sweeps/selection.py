@@ -36,7 +36,7 @@ class DueTask(NamedTuple):
 
 class Batch(NamedTuple):
     due: list[DueTask]
-    more: bool
+    more: bool  # whether due tasks may remain after this batch
 
 
 class BatchSelector:
@@ -93,6 +93,7 @@ class BatchSelector:
         self._failing_tasks.failed(task, error, application=_name_of(task.application_id), task_id=task.task_id)
 
     def record_locked_application(self, application_id: str, error: Exception) -> None:
+        """Skips the whole application for a while, after its sweep has failed on a lock."""
         self._failing_applications.failed(application_id, error, application=_name_of(application_id))
 
     def record_success(self, tasks: Iterable[DueTask]) -> None:
@@ -115,10 +116,10 @@ class BatchSelector:
         return chosen
 
     def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
-        """Returns the applications with due tasks. `expected` also gets those whose tasks are nearly due.
+        """Returns the applications with due tasks, and updates `expected` and `next_due_at`.
 
-        Another server may make such a task READY, which writes no event. So once the expected time has come, this
-        server wakes its own workers in any case.
+        It also wakes this server's workers for each expected time that has come. Another server may already have made
+        that task READY, which writes no event that this server could notice.
         """
         now_us = tx.now_us
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]

@@ -24,7 +24,8 @@ from orbit_sdk.worker.running.event_loops import is_in_event_loop
 _TASK_ID_POSITION = 2  # among the arguments of `send_task` that follow `kwargs`
 # The ID and the key of the message that `send_task` is sending.
 _sending: ContextVar[tuple[str, str] | None] = ContextVar("orbit_celery_workflow_call", default=None)
-# The digest of the canvas that is being sent. It stands in for its messages' arguments, which differ in each attempt.
+# The digest of the canvas that is being sent. Its messages get their keys from this, and not from their own arguments,
+# which differ in each attempt.
 _canvas: ContextVar[str | None] = ContextVar("orbit_celery_workflow_canvas", default=None)
 
 
@@ -46,6 +47,8 @@ def key_of(message: Message) -> str | None:
 
 
 def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `send_task`, so that a workflow's call without an ID gets the same one in every attempt."""
+
     @wraps(send_task)
     def send(app: Celery, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
         has_id = len(more) > _TASK_ID_POSITION or options.get("task_id")
@@ -101,6 +104,7 @@ def _id_of(key: str) -> str:
 
 
 def _content(value: object) -> object:
+    """Reduce a canvas to what identifies it: each signature's task, arguments and chosen ID, without other options."""
     if isinstance(value, Signature):
         return _content([value.task, value.args, value.kwargs, value.options.get("task_id")])
     if isinstance(value, dict):

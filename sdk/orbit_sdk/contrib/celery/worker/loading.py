@@ -2,7 +2,7 @@
 
 A forked child inherits the loaded project, and needs only `set_up`. A spawned child is a new program, and imports this
 module before Django is set up, so modules that need models are imported inside functions. For the same reason,
-every function of a child's `Routine` must be defined here.
+every function that the pool sends to a child (in its `Routine`) must be defined here.
 """
 
 import logging
@@ -61,7 +61,7 @@ def set_up(index: int, kind: str = "Fork") -> None:
 
 
 def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Iterable[str], index: int) -> None:
-    """As in Celery, the signals of the worker's startup are not sent again."""
+    """Load the project and its tasks, and call `set_up`. As in Celery, the worker's startup signals are not resent."""
     this_process.identity = worker
     this_process.app = find_app(app_path) if app_path else None
     load_django_project()
@@ -86,8 +86,8 @@ def connections_around_task() -> Iterator[None]:
 
 
 def close_idle_connections() -> None:
-    """`celery worker` closes its connections whatever CONN_MAX_AGE says, and `manage.py orbit` follows that setting."""
-    if this_worker().has_celery_defaults:
+    """Close an idle child's connections: all of them under `celery worker`, and otherwise as CONN_MAX_AGE says."""
+    if this_worker().has_celery_defaults:  # true under `celery worker`
         release_connections()
     else:
         reset_connections()

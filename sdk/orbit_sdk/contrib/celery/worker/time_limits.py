@@ -32,8 +32,8 @@ EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is kille
 KILL_SECONDS_MAX = 30.0  # how long a child that has unwound waits to be killed
 LOOKUP_SECONDS = 1.0  # between two reads of the `Revocation`, once the task is canceled or has lost its lease
 
-_interruptible = threading.Event()
-_terminated = threading.Event()
+_interruptible = threading.Event()  # set while the task's function runs; the signals are ignored at other times
+_terminated = threading.Event()  # set once `Terminated` has been raised in the current task
 
 
 class Terminated(SystemExit):
@@ -41,7 +41,10 @@ class Terminated(SystemExit):
 
 
 def handle_signals() -> None:
-    """Celery terminates with SIGTERM. This uses SIGUSR2, because a service manager sends SIGTERM to every process."""
+    """Install the child's handlers of SIGUSR1 and SIGUSR2.
+
+    Celery terminates with SIGTERM. This uses SIGUSR2, because a service manager sends SIGTERM to every process.
+    """
 
     def interrupt(number: int, frame: object) -> None:
         if not _interruptible.is_set():
@@ -91,7 +94,7 @@ class _Overseer:
     soft_at: float
     hard_at: float
     hard_seconds: float
-    retries_timeout: bool
+    retries_timeout: bool  # whether the task may be retried after it has exceeded the hard limit
     soft_seconds: float = math.inf
     look_up_at: float = 0.0
     revoked_with: int = 0  # the revocation's signal that has been acted on; 0 is none
@@ -117,6 +120,7 @@ class _Overseer:
         return self.report if now >= self.kill_at else None
 
     def _follow_revocation(self, ctx: Context, pid: int) -> None:
+        """Read the task's revocation, and act on its signal unless that has been done."""
         try:
             with own_statements():
                 revocation = revocations.find(self.celery_id, self.tenant)

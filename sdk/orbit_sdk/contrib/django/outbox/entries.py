@@ -166,7 +166,10 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
 
 
 def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
-    """Return the members that the error names: those of the comparison that came closest. The first one was exact."""
+    """Return the members that the error names: those of the comparison that came closest.
+
+    `differences` has the members that differ in each comparison, beginning with the exact one.
+    """
     closest = min(differences, key=len)
     causes = set(closest)
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
@@ -266,6 +269,7 @@ def _insert(entry: OutboxEntry, alias: str) -> None:
     except (DatabaseError, UnicodeEncodeError) as error:
         if not is_character_error(error) or entry.request.isascii():
             raise
+        # The database's character set lacks a character, so store the same JSON in ASCII.
         entry.request = escaped(entry.request)
         _insert(entry, alias)
 
@@ -307,6 +311,7 @@ def with_reference(reference: str) -> QuerySet[OutboxEntry]:
 
 
 def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
+    """Return the entries that Orbit has refused, including those that were canceled too."""
     return _refused_by_orbit(OutboxEntry.objects.using(alias).filter(destination=destination))
 
 
@@ -458,7 +463,7 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
         complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
         complete.setdefault("delay_ms", 0)
-    # An omitted priority means 0 only here. Otherwise it is that of the queue, the namespace or the parent.
+    # An omitted priority means 0 only under AGED and without a parent. Otherwise it is inherited.
     if policy is Policy.AGED and "parent_task_id" not in members:
         complete.setdefault("priority", 0)
     return complete
@@ -481,6 +486,7 @@ def _complete_retry(retry: Any) -> Any:
 
 
 def describe(error: OrbitError) -> tuple[str, str]:
+    """Return the error's code and message, as an entry stores them."""
     if isinstance(error, ApiError):
         return error.code, error.message
     return "INVALID_ARGUMENT" if isinstance(error, InvalidRequest) else type(error).__name__, str(error)

@@ -3,7 +3,8 @@
 Each `manage.py orbit` keeps its embedded server's address in the table `NodeAddress`. The rows' times come from the
 database's clock, so the clocks of the machines need not agree.
 
-Unless the URL is fixed, the addresses are read in one of these ways:
+The URL is *fixed* if NODE has a URL, or if this process or its parent runs the server. Otherwise the addresses are read
+in one of these ways:
 
 - `NodeTransport`, for a backend's client, reads them for every request. A *following* transport caches them instead.
 - `ProjectNodes` makes following transports for the clients that the project creates itself.
@@ -186,6 +187,7 @@ class ProjectNodes:
 
 
 def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
+    """Return a function that reads the servers' URLs, or None if there is no NODE or its URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -193,6 +195,7 @@ def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
 
 
 def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
+    """Return None if there is no NODE or its URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -367,7 +370,8 @@ def _heartbeat_file(namespace: str, machine: str, url: str) -> HeartbeatFile:
 
 
 def _addresses() -> Any:
-    """Read the primary database, because a replica may lag. Backends are imported before models are."""
+    """Return the table of addresses in the primary database, because a replica may lag."""
+    # The model cannot be imported, because Django imports backends before it loads models.
     model = apps.get_model("orbit_outbox", "NodeAddress")
     return model.objects.using(router.db_for_write(model))
 

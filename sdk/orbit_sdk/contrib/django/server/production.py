@@ -67,7 +67,7 @@ def production_node(
                 on_output=on_output,
             )
         )
-        guard.end_confirmation()
+        guard.end_confirmation()  # A confirmation is used up now, so that the next copy needs its own.
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
@@ -78,6 +78,7 @@ def production_node(
 
 
 def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool) -> dict[str, object]:
+    """Return the settings that the server receives from this process when it starts."""
     tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
     return {
         "tenant": {**tenant, "tokens": node.tokens},
@@ -91,6 +92,7 @@ def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool
 
 
 def node_to_start(alias: str) -> NodeOptions | None:
+    """Return the backend's NODE if it asks for an embedded server that neither this process nor its parent runs yet."""
     backend = orbit_backends().get(alias)
     if backend is None:
         return None
@@ -136,7 +138,7 @@ def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -
 
 @contextmanager
 def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
-    # The guard stops the worker gracefully, so the block itself raises nothing.
+    """Raise ConfigError after the block if the guard has refused the database. The guard only stops the worker."""
     try:
         yield
     finally:

@@ -5,7 +5,8 @@ Each failure takes one of two paths:
 - If Orbit has the task, it records an ending, which `_follow_task` handles. That includes an accepted tombstone.
 - Otherwise the entry stays REFUSED, and `_follow_entry` handles it. Orbit has refused either the call or its tombstone.
 
-A refused call can be canceled afterwards. Its `is_refusal_reported` then keeps both paths from following it up again.
+A refused call can be canceled after it was followed up. Its entry has `is_refusal_reported` by then, which keeps both
+paths from following it up again.
 
 Refused entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored.
 It stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
@@ -113,6 +114,7 @@ def check_outbox_database() -> None:
 
 
 def _entry_of_canceled(cause: Cause) -> OutboxEntry | None:
+    """Return the outbox entry of a canceled task, or None if the task ended otherwise or has no entry."""
     if cause.state != TaskState.CANCELED:
         return None
     call = read_payload(cause.payload)
@@ -142,18 +144,21 @@ def _cause_of(entry: OutboxEntry, restored: RestoredEntries) -> Cause:
 
 
 class FailedEntries:
+    """Finds the refused entries of watched tasks, and keeps those tasks' positions."""
+
     def __init__(self, destination: str) -> None:
         self._destination = destination
         self._since: dict[str, datetime] = {}  # the position of each watched task
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)
-        self._due_at = 0.0
+        self._due_at = 0.0  # when the next routine search may begin, in monotonic seconds
 
     @property
     def is_due(self) -> bool:
         return time.monotonic() >= self._due_at
 
     def watch(self, handlers: Collection[str]) -> None:
+        """Load each new handler's position. One that has never been watched gets the current time."""
         stored_positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
         for handler in sorted(set(handlers) - self._since.keys()):
             position, _ = stored_positions.get_or_create(

@@ -78,7 +78,7 @@ class UnservedTasks:
         self._worker = worker
         self._alias = alias
         self._libraries = {library.version: library for library in libraries_of(alias)}
-        # The unread rest of a pass, or None between passes.
+        # A *pass* is one reading of the whole backlog. This is its unread rest, or None between passes.
         self._backlog: Iterator[TaskSummary] | None = None
         self._samples: dict[_Kind, list[str]] = {}  # the ids examined in this pass
         self._reported: set[str] = set()  # the ids of sampled tasks that no worker can run; they are examined once
@@ -176,6 +176,7 @@ class UnservedTasks:
             if is_enqueued or self._is_own_child(row):
                 self._adopt(row)
                 return
+            # The worker has this library's function already, and lacks only the queue.
             if library is not None and self._worker.handlers.get(row.handler, row.handler_version) is not None:
                 self._worker.announce(row.queue_id)
                 _log.warning("This worker is reconnecting to serve the undeclared queue %s.", self._queue_name(row))
@@ -226,8 +227,10 @@ class UnservedTasks:
         _log.warning(message, row.handler, queue)
 
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
-        """Whether this worker's backend should run the task. Its declared backend does, unless only others accept the
-        queue.
+        """Whether this worker's backend should run the task.
+
+        The task's own backend should, unless it does not accept the queue and other backends with its destination do.
+        Then any of those should.
         """
         accepting = []
         for alias, backend in orbit_backends().items():

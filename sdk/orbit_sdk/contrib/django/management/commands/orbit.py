@@ -61,9 +61,8 @@ class Command(ServiceCommand):
         "With DEBUG and either node, restart the worker when the code changes."
     )
 
-    # Subclasses can turn these off.
-    starts_node = True
-    reloads = True
+    starts_node = True  # whether the command may start a server
+    reloads = True  # whether, with DEBUG, it restarts the worker when the code changes
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="backend alias in TASKS")
@@ -101,7 +100,7 @@ class Command(ServiceCommand):
         # `as_command` makes the exit of the process wait for the worker's reports.
         with process_exit.as_command(self.exit_status) if is_program else nullcontext(), command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
-            supervised = SupervisedProcess.attach(processes)
+            supervised = SupervisedProcess.attach(processes)  # None unless a supervisor has started this process
             needs_development_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
             starts_development_node = self.starts_node and settings.DEBUG and needs_development_node
             if supervised is not None:
@@ -186,6 +185,7 @@ class Command(ServiceCommand):
         return is_development and self.starts_node and node_to_start(options["backend"]) is not None
 
     def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
+        """Run the server of NODE here, and the command again in a child that restarts whenever the code changes."""
         guard_connections()
         with production_node(alias, report):
             # The child has its own POSIX session, so it gets no SIGHUP from a closing terminal. This process must stop
@@ -203,6 +203,7 @@ class Command(ServiceCommand):
 
     @contextmanager
     def _using_development_node(self, alias: str) -> Iterator[None]:
+        """Run a development server during the block, and make this process's clients use it."""
         with self._development_node(alias) as environ:
             previous = {name: os.environ[name] for name in environ if name in os.environ}
             os.environ.update(environ)
@@ -243,10 +244,11 @@ class Command(ServiceCommand):
             yield {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url}
 
     def _report(self, message: str) -> None:
+        """Tell the operator something. Subclasses may log the message instead, so it must not contain a password."""
         self._print(message)
 
     def _print(self, message: str) -> None:
-        """Write to standard output. Subclasses may log a `_report`, so only this may show a password."""
+        """Write to standard output, and never to a log."""
         self.stdout.write(f"orbit: {message}")
         self.stdout.flush()
 
@@ -357,6 +359,7 @@ def _require_finished(unfinished: int) -> None:
 
 @contextmanager
 def command_errors() -> Iterator[None]:
+    """Turn an OrbitError into a CommandError. Any error gets a notice if gevent or eventlet has patched the process."""
     try:
         yield
     except OrbitError as error:

@@ -63,13 +63,13 @@ class LookupResult:
 
 class Upstream(Protocol):
     def prepare(self, gid: int) -> Prepared:
-        """Raises UpstreamFailed with the upstream's answer in `details`."""
+        """Fetches what `submit` needs for the gid. Raises UpstreamFailed with the upstream's answer in `details`."""
 
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:
-        """Called once for each generation."""
+        """Asks the upstream to download the gid. It is called once for each generation."""
 
     def lookup(self, gid: int) -> LookupResult:
-        """Raises UpstreamFailed if the upstream cannot say whether it has the gid."""
+        """Asks whether the upstream has a submission of the gid. Raises UpstreamFailed if it cannot say."""
 
 
 @dataclass(frozen=True)
@@ -147,6 +147,7 @@ def evidence_of(request: str, answer: CallResult) -> Evidence:
 
 
 def excerpt(body: bytes) -> str:
+    # A character takes at most four bytes in UTF-8.
     text = body[: 4 * limits.UPSTREAM_EXCERPT_LENGTH_MAX].decode("utf-8", errors="replace")
     return "".join(c if c.isprintable() else " " for c in text)[: limits.UPSTREAM_EXCERPT_LENGTH_MAX]
 
@@ -191,7 +192,10 @@ def _failed(step: str, reason: str, evidence: Evidence) -> UpstreamFailed:
 
 
 class UpstreamLimiter:
-    """The upstream counts as slow while any call has been open for longer than `slow_seconds`."""
+    """Limits the concurrent calls to `slots`. A further call waits for a slot, unless the upstream is slow.
+
+    The upstream counts as slow while any call has been open for longer than `slow_seconds`.
+    """
 
     def __init__(self, slots: int, *, slow_seconds: float = 1.0, wait_seconds_max: float = 2.0) -> None:
         self._slots = slots

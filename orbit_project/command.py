@@ -9,7 +9,7 @@ from tasks_app.contract.version import VERSION
 def main() -> None:
     if sys.platform == "win32":
         raise SystemExit("orbit: the server does not run on Windows. Use WSL 2 or a Linux container.")
-    if sys.argv[1:] == ["--version"]:  # Django would print its own.
+    if sys.argv[1:] == ["--version"]:  # Django would print its own version.
         sys.stdout.write(f"{VERSION}\n")
         return
     if _is_help_request(sys.argv[1:]):
@@ -28,7 +28,7 @@ def main() -> None:
 
 
 def _is_help_request(arguments: list[str]) -> bool:
-    """Arguments after `--` belong to another program."""
+    """Ignores the arguments after `--`, which belong to another program."""
     own = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return not own or own[0] == "help" or not {"-h", "--help"}.isdisjoint(own)
 

@@ -7,8 +7,8 @@ poll in three cases:
 - Events have just arrived (`expect_events`). Their sender skips notifications for a moment, so more may follow.
 - A poll has found events that nothing had announced (`note_events`).
 
-Otherwise it reads the events only on request. If it also has nothing else to do, it is *quiet*, and its timers wait
-longer.
+To *poll* is to read the events at every tick. Otherwise a server reads them only once for each `request_read`. If it
+also has had no activity for ACTIVE_SECONDS, it is *quiet*, and its timers wait longer.
 """
 
 import asyncio
@@ -19,7 +19,8 @@ from typing import Final
 
 from tasks_app.runtime.hints import SILENCE_SECONDS
 
-# Polling must outlast the sender's silence after a notification, and each read's search for late commits.
+# How long polling continues after events. It must outlast SILENCE_SECONDS, for which their sender skips notifications,
+# and also the time for which reads look back for events that were committed late.
 ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS
 DISTRUST_SECONDS: Final = 300.0  # How long polling continues after events that no notification announced.
 OWN_SECONDS: Final = 2.5  # Events found this soon after this server has sent a notification may be its own.
@@ -50,6 +51,7 @@ class PollPace:
         self._is_read_due = True
 
     def take_read(self) -> bool:
+        """Returns whether to read the events at this tick, and clears the request for a read."""
         is_due, self._is_read_due = self._is_read_due, False
         return is_due or self.must_poll
 
@@ -81,7 +83,7 @@ class PollPace:
             timer.resume()
 
     def note_notification(self) -> None:
-        # This is the notification of events that a poll has only just found.
+        # If a poll has only just found unannounced events, this is their notification, so the distrust ends.
         if monotonic() - self._unannounced_at < LATE_SECONDS:
             self._unannounced_at = -inf
         self.expect_events()
@@ -97,11 +99,17 @@ class PollPace:
 
 
 class PollTimer:
+    """A pause between ticks that can be cut short."""
+
     def __init__(self) -> None:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
-        """Waits for `quiet_seconds` if given, and otherwise for `seconds`. `resume` switches to the latter."""
+        """Waits for `seconds`, or until `hurry` is called.
+
+        A quiet server passes `quiet_seconds`, and waits that long instead. If `resume` is called meanwhile, the normal
+        wait begins at that moment.
+        """
         self._resumed.clear()
         needs_normal_wait = True
         if quiet_seconds is not None and not self._hurried.is_set():

@@ -170,6 +170,7 @@ class _OperationChange(Endpoint):
     def shown(self, intent: OperationIntent) -> dict[str, Any]:
         return self.readable(_document(intent), contents=("name", "requester", "evidence"))
 
+    # Omits the members named in `contents`, unless the caller may read operations.
     def readable(self, document: dict[str, Any], *, contents: Collection[str]) -> dict[str, Any]:
         if self.principal.may(Action.OPERATIONS_READ):
             return document
@@ -338,7 +339,10 @@ class OperationFavorite(Endpoint):
 
 
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
-    """A tombstone has no row, and the unsaved intent of an imported download has an empty operation id."""
+    """Returns the JSON form of an operation, without the members that have no value.
+
+    A tombstone has no row, and the unsaved intent of an imported download has an empty operation id.
+    """
     row = intent.task
     members = {
         "gid": intent.gid,

@@ -3,9 +3,7 @@
 A job returns True if more work remains. `IdlePoll` asks in one statement which loops have work, so that idle loops need
 not query the database. A loop still checks its own rows, so the poll may report too much, but never too little.
 
-Two loops spare servers the lock on a queue's row: `folding` merges their separate task counts (*count parts*) into it,
-and `ranking` writes their deferred changes to the order of fairness keys. `bookmarking` finds where index scans can
-start, past PostgreSQL's dead rows.
+The poll covers only the jobs in `loops`. The other loops have functions of their own, which `roles.py` calls.
 """
 
 import threading
@@ -48,8 +46,9 @@ FOLDING_STOP_SECONDS = 3.0  # the same for the last runs of `folding` and `ranki
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
-# A sequence is *rechecked* for its next task at `recheck_at`, by the loop "resource keys". A server that sets this time
-# also sets its own `recheck_expected`. A command or a stopped server cannot, so every tenth poll reads the table.
+# The loop "resource keys" also rechecks a sequence for its next task, at the sequence's `recheck_at`. A server that
+# sets this time also sets its in-memory flag `recheck_expected`. But the time may have been set by a management
+# command, or by a server that has since stopped, so every tenth poll reads the table.
 _SEQUENCES_PERIOD: Final = 10
 
 
@@ -90,16 +89,21 @@ def naming(load: Load = UNLOADED) -> Loop:
 
 
 def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
+    """Adds to each queue's row the task counts that servers keep in separate rows, to avoid locking it.
+
+    `incarnation` is the ID of this run of the server.
+    """
     return Loop("count parts", count_parts.STEP_SECONDS, count_parts.PartUpkeep(incarnation).step, load=load)
 
 
 def ranking(load: Load = UNLOADED) -> Loop:
-    """The loop runs only when a deferred change wakes it."""
+    """Writes the changes to the order of fairness keys that claims have kept in memory. Only a change wakes it."""
     writer, wakeup = RankWriter(), deferred.unwritten.wakeup
     return Loop("key ranks", inf, writer.step, wake=wakeup, load=load, runs_at_stop=True, last_work=writer.write)
 
 
 def bookmarking(load: Load = UNLOADED) -> Loop:
+    """Finds where index scans can start, so that they skip PostgreSQL's dead rows."""
     return Loop("bookmarks", settings.ORBIT.scan_cycle_ms / 1000, bookmarks.refresh, load=load)
 
 
@@ -168,7 +172,10 @@ class IdlePoll:
 
 
 def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
-    """Marks the idle loops. If the query fails, none is idle, or one locked table would stop them all."""
+    """Finds out which loops are idle, and marks them.
+
+    If the query fails, none counts as idle. Otherwise, one locked table would stop them all.
+    """
     idle: set[str] = set()
     try:
         idle = idle_loops({loop.name for loop in loops}, with_sequences=with_sequences)

@@ -31,23 +31,25 @@ RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits
 # In the names that end in PER_TURN, a turn is one iteration of the event loop.
-SOCKETS_PER_TURN = 16
+SOCKETS_PER_TURN = 16  # the ready sockets that are served; the others wait for a later turn
 OVERLOAD_SOCKETS_PER_TURN = 3
 ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32  # jobs that may wait in a pool's queue, for each of its threads
 PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics
-CALLERS_KNOWN_MAX = 10_000
-CALLER_CACHE_SECONDS = 10
+CALLERS_KNOWN_MAX = 10_000  # tokens whose caller is cached
+CALLER_CACHE_SECONDS = 10  # until a token that is in use is looked up again
+# A flooding caller retries as soon as it is refused. Its refusals are therefore delayed until it gets about
+# REFUSALS_PER_SECOND of them, but no delay exceeds REFUSAL_SECONDS_MAX.
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000
-SUBSCRIBERS_MAX = 256
+SUBSCRIBERS_MAX = 256  # WebSockets that receive the event feed
 # How many of a throttled caller's requests may wait, and how many of its handshakes.
 THROTTLED_MAX = 256
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8
 
 # -- File descriptors
 DESCRIPTORS_RESERVED = 256  # for databases, logs, listening sockets: never given to connections
-SHARE_MIN = 16
+SHARE_MIN = 16  # the connections that a listener may have, however low the limit on open files is
 
 assert HEAD_SECONDS < REQUEST_SECONDS
 assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES

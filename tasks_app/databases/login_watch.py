@@ -35,6 +35,7 @@ def watch_login(report: Callable[[str], None]) -> None:
 
 
 def lasting_refusal() -> str | None:
+    """Keeps trying to log in, and returns the database's message if every try is refused, or else None."""
     ends_at = time.monotonic() + REFUSED_LOGIN_SECONDS_MAX
     while (reason := _refusal()) and time.monotonic() < ends_at:
         time.sleep(PAUSE_SECONDS)

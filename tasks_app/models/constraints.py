@@ -33,6 +33,7 @@ def is_member(name: str, column: str, values: Iterable[str]) -> CheckConstraint:
 
 
 def exactly_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
+    """Requires the column to be set if the condition holds, and NULL otherwise."""
     is_set = Q(**{f"{column}__isnull": False})
     return CheckConstraint(name=name, condition=(is_set & condition) | (~is_set & ~condition))
 

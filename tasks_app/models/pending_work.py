@@ -76,7 +76,8 @@ class Inquiry(models.Model):
     handler_ref = models.BigIntegerField(db_comment="the task's handler")
     kind = AsciiField(max_length=8, choices=InquiryKind.choices, db_comment="see InquiryKind in states.py")
     step = ExactTextField(max_length=128, null=True, db_comment="STEP: the name of the open step")
-    # This is unrelated to `Ending`.
+    # An atomic task that was about to end, for example by a cancel, becomes UNKNOWN until a worker has checked whether
+    # it committed. This is the state that it was about to get. It is unrelated to the model `Ending`.
     ending = AsciiField(max_length=9, null=True, db_comment="ATOMIC: the task's final state if nothing was committed")
     after_ms = models.BigIntegerField(db_comment="how long the attempt's external calls may take to arrive")
     opened_at = InstantField(db_comment="when the task became UNKNOWN")

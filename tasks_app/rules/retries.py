@@ -21,7 +21,7 @@ class RetryPolicy:
     initial_backoff_ms: int
     max_backoff_ms: int
     multiplier: int
-    sent: Retry | None = field(default=None, compare=False)
+    sent: Retry | None = field(default=None, compare=False)  # as the client sent it, without defaults
 
     @classmethod
     def of(cls, retry: Retry) -> Self:
@@ -33,6 +33,7 @@ class RetryPolicy:
         return cls(*astuple(Retry(RetryMode.SAFE, **numbers).with_defaults()))
 
     def as_member(self) -> Retry:
+        """Returns the policy as the member `retry` of a request."""
         if self.mode == RetryMode.NEVER:
             return Retry(RetryMode.NEVER.value)
         return Retry(str(self.mode), self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier)
@@ -42,7 +43,10 @@ NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0
 
 
 def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
-    """ON_REQUEST is stored as NEVER with a flag, so code that reads only `retry_mode` never takes it for SAFE."""
+    """Returns the retry mode that a task's two columns stand for.
+
+    ON_REQUEST is stored as NEVER with a flag, so code that reads only `retry_mode` never takes it for SAFE.
+    """
     return RetryMode.ON_REQUEST if retry_on_request else retry_mode
 
 
@@ -64,7 +68,7 @@ def retry_at(
     random_unit: float,
     retry_after_ms: int | None = None,
 ) -> int | None:
-    """Returns None if the retry would not be before the deadline."""
+    """Returns the time of the next attempt, or None if that would not be before the deadline."""
     delay_ms = backoff_ms(policy, attempt_n, random_unit) if retry_after_ms is None else retry_after_ms
     at = now_us + delay_ms * US_PER_MS
     return at if deadline_at is None or at < deadline_at else None

@@ -26,15 +26,16 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 # Under heavy overload, a loop with a backlog pauses after each batch, for the batch's duration times the ratio. The
 # maximum keeps the pause from delaying work that becomes due for other tenants.
 OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
-# Idleness expires after the longer of these, in case the caller of `set_idle` hangs.
+# A loop stops being idle after the longer of these, in case the poll that calls `set_idle` hangs.
 IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 
 
 class Loop:
-    """Calls `work` every `seconds`, at `due_at`, and at once when `wake` is set or `work` has returned True.
+    """Calls `work` every `seconds`, and at once when `wake` is set or `work` has returned True.
 
-    With `runs_at_stop`, it calls `last_work` or `work` once more when it stops. With `paces_itself`, a run has no limit
-    on its batches. Nothing runs before the first `migrate`.
+    `due_at` can bring a run forward, by returning the monotonic time at which work is due. With `runs_at_stop`, the
+    loop calls `last_work` or `work` once more when it stops. With `paces_itself`, a run has no limit on its batches.
+    While `first_start.holds_work()`, the database awaits its first `migrate`, and nothing runs.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class Loop:
         connections.close_all()
 
     def _wait_for_next_run(self, failures: int) -> bool:
+        """Returns whether `wake` has ended the wait."""
         pause = _pause(self.seconds, failures)
         if self._has_skipped:  # An idle loop can sleep for longer, because `set_idle(False)` wakes it.
             pause = max(pause, self._idle_until - time.monotonic())
@@ -152,7 +154,7 @@ def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
 
 
 def _pause(seconds: float, failures: int) -> float:
-    """The jitter keeps nodes from running in lockstep."""
+    """Returns the time until the next run. It doubles with each failure, and jitter keeps nodes out of lockstep."""
     if failures:
         seconds = min(max(seconds, 0.5) * 2 ** min(failures, _DOUBLINGS_MAX), PAUSE_SECONDS_MAX)
     return seconds * random.uniform(1 - JITTER_RATIO, 1 + JITTER_RATIO)  # noqa: S311 - jitter

@@ -30,6 +30,7 @@ def channel(address: str, description: str, names: Iterable[str], headers: Schem
 
 
 def on(channel: str, *names: str) -> Schema:
+    """Returns the members of an operation that name its channel and its messages."""
     return {
         "channel": {"$ref": f"#/channels/{channel}"},
         "messages": [{"$ref": f"#/channels/{channel}/messages/{name}"} for name in names],

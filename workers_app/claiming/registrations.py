@@ -1,4 +1,4 @@
-"""Keeps what the dispatcher knows about one connection, and builds the requests for its claims."""
+"""Keeps what `dispatcher.py` knows about one connection, and builds the requests for its claims."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -47,7 +47,8 @@ class WorkerConnection(Protocol):
 class Registration:
     connection: WorkerConnection
     claimant: Claimant
-    spreading: Spreading
+    spreading: Spreading  # computes the worker's share of the waiting tasks
+    # Set while the worker is silent. It restricts which tasks the worker's claims may take.
     silent_filter: SilentWorkerFilter | None = None
 
     def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float, *, ended: int) -> ClaimRequest:

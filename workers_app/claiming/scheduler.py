@@ -32,8 +32,9 @@ class SchedulerLimits:
     claims_per_cycle: int = 4  # speculative claims of one connection
     tasks_per_claim_max: int = 32
     cycle_seconds: float = 1.0
-    empty_answers_max: int = EMPTY_ANSWERS_MAX  # waitlists that an empty claim has suspended
-    pacing: Pacing = Pacing.WORK  # Under LITERAL, every claim counts as speculative.
+    empty_answers_max: int = EMPTY_ANSWERS_MAX  # how many waitlists can be suspended at once
+    # Under WORK, a claim is speculative only if no work is expected. Under LITERAL, every claim is.
+    pacing: Pacing = Pacing.WORK
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class Occupancy:
     waiting: int
     running: int
     unqueued: int
-    empty_answers: int
+    empty_answers: int  # the suspended waitlists
 
 
 class ClaimScheduler:
@@ -98,7 +99,10 @@ class ClaimScheduler:
         self._requests.admit_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
-        """Moves the connection to other waitlists, because silent workers have their own."""
+        """Moves the connection to the waitlists of silent workers, or back.
+
+        Work is not announced to those waitlists, so that other workers claim it first.
+        """
         connection = self._connections[connection_id]
         previous = connection.membership
         connection.membership = self._waitlists.add_member(
@@ -142,7 +146,11 @@ class ClaimScheduler:
                 self._waitlists.rejoin(connection)
 
     def take_turns(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
-        """Begins the due claims. Within a round, the application with the fewest `running_attempts` goes first."""
+        """Begins the due claims, and returns them.
+
+        `running_attempts` counts the attempts of each application. Among the applications that have yet to take their
+        turn in the current round, the one with the fewest goes first.
+        """
         self._advance_cycle(now)
         turns: list[ClaimTurn] = []
         while self._is_claim_due():
@@ -153,7 +161,10 @@ class ClaimScheduler:
     def take_turn_of(
         self, connection_id: Hashable, capacity: int, now: float, running_attempts: Mapping[str, int] | None = None
     ) -> ClaimTurn | None:
-        """Returns the next claim if it would be this connection's, given `capacity`. Otherwise restores its request."""
+        """Begins a claim for this connection with `capacity`, if the next turn would be its own anyway.
+
+        This is for a claim that can be lent a transaction. Otherwise it returns None, and leaves the request as it was.
+        """
         connection = self._connections[connection_id]
         if connection.state is RequestState.RUNNING or self._is_shut_down:
             return None
@@ -286,8 +297,8 @@ class ClaimScheduler:
     ) -> None:
         """Resumes the waitlists that may have work now, and keeps their running claims from suspending them again.
 
-        Each argument narrows down the waitlists, `resource_key` to those that accept tasks with such a key. The next
-        claim is speculative unless the work `is_certain`.
+        Each argument narrows down the waitlists. With `resource_key`, only those whose workers accept tasks with a
+        resource key are resumed. The next claim is speculative unless the work `is_certain`.
         """
         locations: list[Location] = []
         if queue_id is not None:

@@ -66,13 +66,14 @@ class Batcher[Item, Result]:
         self._requests_max = requests_max
         self._splits = splits
         self._load = load
-        self._patience = patience.Patience(wait_seconds)
+        self._patience = patience.Patience(wait_seconds)  # how long to wait for a running transaction
         self._queues: dict[Hashable, _Queue[Item, Result]] = {}
         self._waiting = 0
 
     async def run(self, items: Sequence[Item], *, key: Hashable) -> Sequence[Result]:
         """Returns the results after the commit. Raises PoolSaturated or the transaction's error."""
         queue = self._queues.get(key) or _Queue(key)
+        # The more requests one key has waiting, the more places it must leave free for other keys.
         if not may_take(len(queue.waiting), self._requests_max - self._waiting):
             raise PoolSaturated("too many requests are waiting")
         self._queues[key] = queue
@@ -85,6 +86,7 @@ class Batcher[Item, Result]:
         return await request.results
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
+        """Starts transactions for the waiting requests, or sets a timer if they should wait for a running one."""
         while queue.waiting:
             if queue.active:
                 remaining = self._seconds_until_concurrent(queue)
@@ -119,7 +121,10 @@ class Batcher[Item, Result]:
         self._flush(queue)
 
     def _take(self, queue: _Queue[Item, Result]) -> list[_Request[Item, Result]]:
-        """Takes a batch, without canceled requests. None is split, so the first may exceed the limit."""
+        """Takes a batch, and drops canceled requests, whose futures are already done.
+
+        A request is never split, so the first one may exceed `items_max`.
+        """
         batch: list[_Request[Item, Result]] = []
         count = 0
         while queue.waiting:

@@ -127,7 +127,7 @@ class Command(BaseCommand):
 
 
 def _wait_for_admission(parent: Parent, setup: dict[str, Any]) -> CopyGuard:
-    """Returns the guard against copies, for the caller to install."""
+    """Reports the database to the parent and waits for its answer. Returns the guard against copies, to install."""
     is_production = "tenant" in setup
 
     # With `adopts`, the database gets the fingerprint by which its copies are detected. A development database gets
@@ -195,6 +195,7 @@ def _set_up(setup: dict[str, Any]) -> None:
     if "tenant" in setup:
         with as_command_errors():
             set_up_project(**setup["tenant"], outbox=_outbox(setup), actor=audit.command("orbit"))
+        # This loop keeps the project's tokens from expiring.
         renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
@@ -203,6 +204,7 @@ def _set_up(setup: dict[str, Any]) -> None:
 
 
 def _trust_project(setup: dict[str, Any]) -> None:
+    """Makes the admin site accept the requests that the project signs, and defaults to the project's site URL."""
     if "tenant" in setup:
         names = [setup["tenant"]["application"]]
     else:
@@ -266,6 +268,7 @@ class Parent:
             self._channel.sendall(f"{line}\n".encode())
 
     def watch(self) -> None:
+        """Reads the parent's admission, and then ends this process once the parent has disconnected or died."""
         # The socket alone is not enough: a process that the parent has forked may keep it open.
         exits = _exit_descriptors(self._pid)
         seconds = EXIT_POLL_SECONDS if exits else POLL_SECONDS
@@ -321,6 +324,7 @@ class UninterruptedMigrate(Migrate):
             if self._applied == self._total:
                 self._parent.report_progress(f"migrated {self._total}")
 
+    # A migration could not lock its table, and will be tried again. The process may exit in the meantime.
     def before_pause(self) -> None:
         self._allow_exit()
 

@@ -23,6 +23,8 @@ from tasks_app.runtime import watchdog
 from tasks_app.runtime.first_start import first_start
 
 
+# A *storage node* is a machine that downloads and keeps files for `lifecycle_app`, whose docstring has its terms. This
+# process runs only that app's component of a server (`LifecyclePart`), and is itself an Orbit node, with a `node_id`.
 class Command(ServerCommand):
     help = "Serve storage nodes over TCP: reports, commands, recovery and notifications, without the HTTP API."
     requires_migrations_checks = True
@@ -43,8 +45,8 @@ class Command(ServerCommand):
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:
         if bind is None:
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
-        watchdog.start()
-        first_start.watch()
+        watchdog.start()  # Ends this process if its background work dies or hangs.
+        first_start.watch()  # If the database is still empty, periodic work waits for `migrate`.
         CopyGuard().install()
         try:
             with pooling(settings.ORBIT.database_connections):
@@ -55,7 +57,9 @@ class Command(ServerCommand):
     async def _serve(self, bind: Address) -> None:
         stop = asyncio.Event()
         on_stop_signal(asyncio.get_running_loop(), stop.set)
-        # The default node id comes from the HTTP address, so this process would supersede an `orbit_serve` beside it.
+        # A process that takes a node id makes the earlier process with that id count as dead. The default id comes from
+        # the HTTP address, which an `orbit_serve` on this machine has too. So unless an id was configured (`given`),
+        # this process derives one from its own address.
         node_id = settings.ORBIT.given.get("node_id") or default_node_id(bind)
         part = LifecyclePart(
             owner=Owner(node_id),

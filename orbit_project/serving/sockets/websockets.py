@@ -122,6 +122,7 @@ class OrbitWebSocket(WebSocketProtocol):
         self.server.protocol_disconnected(self)
         if self.application_queue is not None:
             message = {"type": "websocket.disconnect", "code": code or CLOSE_NO_CODE}
+            # `closed_by_server` is not part of ASGI. It tells the application why this side has closed the connection.
             self.application_queue.put_nowait(message | {"closed_by_server": self._closed_by_server})
 
     def check(self, now: float) -> None:
@@ -162,7 +163,7 @@ class OrbitWebSocket(WebSocketProtocol):
         self.application_queue.put_nowait(message)
         if self.application_queue.is_full and not self.is_reading_paused:
             self.is_reading_paused = True
-            self.transport.pauseProducing()
+            self.transport.pauseProducing()  # This stops reading. The method of that name below is about writing.
 
     def resume_reading(self) -> None:
         if self.is_reading_paused and not self.is_disconnected:
@@ -258,7 +259,7 @@ class OrbitWebSocketFactory(WebSocketFactory):
             failByDrop=False,  # a close code instead of a bare reset
             openHandshakeTimeout=server_limits.HANDSHAKE_SECONDS,
             closeHandshakeTimeout=CLOSE_HANDSHAKE_SECONDS,
-            perMessageCompressionAccept=lambda offers: None,
+            perMessageCompressionAccept=lambda offers: None,  # declines compression
             allowNullOrigin=True,  # the application checks origins, because it has the settings
         )
 
@@ -270,7 +271,7 @@ class ReadReceipts:
         self._pinged_bytes = 0
         self._read_bytes = 0  # `sent_bytes` at the latest ping that the peer has answered
         self._has_pong = False
-        self._is_counting = True
+        self._is_counting = True  # False while the peer does not answer pings, so that senders do not wait for it
         self._changed = asyncio.Event()
         self._waiting_since: float | None = None
 
@@ -300,7 +301,7 @@ class ReadReceipts:
         self._send_ping(b"%d" % self.sent_bytes)
 
     def on_pong(self, payload: bytes) -> None:
-        """A peer may also send pongs of its own, with any payload."""
+        """Records how much the peer has read. Ignores pongs that answer no ping, which may have any payload."""
         if payload.isdigit() and self._read_bytes < int(payload) <= self._pinged_bytes:
             self._read_bytes = int(payload)
             self._has_pong = self._is_counting = True

@@ -13,6 +13,7 @@ _first_waits: dict[str, object] = {}  # by task name, a unique marker of the wai
 
 
 def begin(task_name: str, warn: Callable[..., None]) -> None:
+    """Record that the current context runs an attempt of this task."""
     _running.set((task_name, warn))
 
 

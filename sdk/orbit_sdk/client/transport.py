@@ -64,6 +64,8 @@ def host_header(url: str) -> dict[str, str]:
 
 
 class _Address:
+    """A server's URL, token and proxy. It converts requests, responses and errors to and from those of httpx2."""
+
     def __init__(self, credentials: Credentials) -> None:
         headers = {
             "Accept": "application/json",
@@ -211,7 +213,7 @@ class Pools[PoolT]:
 
 
 def proxy_for(url: str) -> str | None:
-    """Return None for a direct connection. Raises ConfigError."""
+    """Return the proxy that the environment sets for a URL, or None for a direct connection. Raises ConfigError."""
     parts = urlsplit(url)
     proxies = {prefix: value.strip() for prefix, value in getproxies().items()}
     prefix = next((prefix for prefix in _VARIABLES[parts.scheme] if proxies.get(prefix)), None)
@@ -227,6 +229,7 @@ def proxy_for(url: str) -> str | None:
 
 @contextmanager
 def proxy_errors(url: str) -> Iterator[None]:
+    """Raise ConfigError if the block cannot open a WebSocket because its proxy is unusable."""
     from websockets.exceptions import InvalidProxy  # Only WebSocket connections use this function and the library.
 
     try:

@@ -19,7 +19,7 @@ PROGRESS_MESSAGE_LENGTH_MAX = 1000
 LOG_BYTES_MAX = 64 * KIB  # per attempt; the oldest lines are dropped first
 NAME_LENGTH_MAX = 128
 HORIZON_MS_MAX = 315_360_000_000  # 3,650 days: the longest delay or time until a deadline
-HOLD_MS_MAX = 86_400_000
+HOLD_MS_MAX = 86_400_000  # of a hold on a queue or fairness key
 PLAN_INTERVAL_MS_MAX = 31_622_400_000  # 366 days
 WAIT_MS_MAX = 30_000  # of a long poll
 PAGE_LIMIT_MIN, PAGE_LIMIT_MAX = 1, 200
@@ -67,16 +67,17 @@ INHERITED_TAGS_MAX = 40
 HANDLERS_MAX = 500  # in one request
 ENDINGS_MAX = 200  # in one response
 FAILURES_MAX = 100  # in one response of `/v1/failures:watch`
-# Orbit stops recording failures if no worker asks for them in this time. Endings for `on_settled` are listed as long.
+# Orbit records a handler's failures only while workers ask for them, and stops this long after the last request.
+# Endings for `on_settled` are listed for the same time.
 WATCH_PERIOD = timedelta(days=30)
 
 # A deleted task leaves nothing behind by which its ID could be told from one that never existed.
 NO_SUCH_TASK = "no such task; it may have been deleted after its retention period"
 
-# A sensitive task's payload is erased after its end. A reconciled one is kept this long, in case its `on_settled` task
-# is not declared yet.
+# A task with the option `sensitive` has its payload erased after it ends. If a reconciliation has ended it, the payload
+# is kept this long, because a worker may not have declared its `on_settled` task yet.
 RECONCILED_HOLD = timedelta(days=1)
-CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0  # between checks whether it can be erased
+CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0  # between two checks of whether a payload can be erased
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
 JITTER_RATIO = 0.2  # A retry's delay varies by up to this fraction in either direction.
@@ -84,7 +85,10 @@ WITHOUT_JITTER = "8000"  # The in-memory server ends attempt IDs with this, for 
 
 
 def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
-    """Inherited tags have their own limit, so that they neither make Orbit refuse a child nor displace its own."""
+    """Return a child task's tags: its parent's, and then its own.
+
+    Inherited tags have their own limit, so that they neither make Orbit refuse a child nor displace its own.
+    """
     return tuple(dict.fromkeys([*of_parent[:INHERITED_TAGS_MAX], *own]))
 
 
@@ -105,7 +109,7 @@ class EndingKind(enum.StrEnum):
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    """Return the time waited so far, which doubles the pauses, so that long waits cost little."""
+    """Return the pause before an erasure is checked again. It equals the time waited so far, so the pauses double."""
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)
 
 

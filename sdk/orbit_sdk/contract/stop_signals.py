@@ -55,7 +55,8 @@ def exit_on_stop_signal() -> Iterator[None]:
 def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
     """Run `callback` in the event loop, once for each request.
 
-    It avoids `loop.add_signal_handler`, because duplicates must still be ignored after the loop has closed.
+    `loop.add_signal_handler` would lose its effect when the loop closes, and a late duplicate would then kill the
+    process. So this installs an ordinary signal handler.
     """
 
     def pass_to_loop() -> None:
@@ -71,6 +72,7 @@ def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]
 
 
 def handle_stop_signals(handler: _Handler) -> dict[int, _Handler]:
+    """Install the handler, and return the previous one of each signal for which it was installed."""
     # An ignored signal stays ignored, so that Ctrl-C does not reach a shell script's `command &`.
     numbers = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     return {number: signal.signal(number, handler) for number in numbers}
@@ -99,6 +101,8 @@ class DuplicateFilter:
 
 @dataclass
 class _Requests:
+    """A signal handler that records each new request in `received`, and calls `callback` for it."""
+
     callback: Callable[[], None]
     received: list[int] = field(default_factory=list)
     duplicates: DuplicateFilter = field(default_factory=DuplicateFilter)
@@ -135,7 +139,10 @@ def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
 
 
 def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
-    """Handlers run in the main thread, which would otherwise sleep through a signal that another thread receives."""
+    """Make every signal wake the event loop.
+
+    Handlers run in the main thread, which would otherwise sleep through a signal that another thread receives.
+    """
     reader, writer = socket.socketpair()
     for end in (reader, writer):
         end.setblocking(False)
@@ -147,7 +154,10 @@ def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
 
 @atexit.register
 def _ignore_duplicates_at_exit() -> None:
-    """Python removes its handlers before it unloads modules. A duplicate would then replace the exit status."""
+    """Ignore the signals for good if a duplicate may still arrive.
+
+    Python removes its handlers before it unloads modules. A duplicate would then replace the exit status.
+    """
     for number in STOP_SIGNALS:
         match signal.getsignal(number):
             case _DeferredHandler(until=until) | _Requests(duplicates=DuplicateFilter(until=until)):

@@ -24,12 +24,14 @@ class Workflow(NamedTuple):
     """The running workflow. Its functions answer for the thread or coroutine that calls them."""
 
     first_task_id: str  # the same in each replay that does not start over
-    origin: str | None  # `<digest>:<seconds>`
+    origin: str | None  # `<digest>:<seconds>`, which identifies the task's work even across a restore
     is_in_branch: Callable[[], bool]
     is_undoing: Callable[[], bool]
 
 
 class _Position(NamedTuple):
+    """The circumstances of a call, which decide its series."""
+
     is_in_branch: bool
     is_undoing: bool  # It has noticed that the task was canceled.
     handled: str | None  # the class of the exception that it is handling

@@ -17,7 +17,7 @@ _FAILURE_DETAILS = ("state", "error", "result_id")
 class Cause(NamedTuple):
     """A task that has ended in Orbit, or an outbox entry that has failed."""
 
-    option: str
+    option: str  # ON_FAILURE or ON_SETTLED
     key: str  # the follow-up task's idempotency key, which no release may change
     id: str  # of the task, or the reference of the entry
     handler: str
@@ -53,6 +53,10 @@ def follow_up_kwargs(
 def signature_warning(
     option: str, task: str, passes: inspect.Signature, follow_up: str, takes: inspect.Signature
 ) -> str | None:
+    """Return a warning if the follow-up task cannot take the task's arguments.
+
+    `passes` is the signature of the task, and `takes` is that of the follow-up task.
+    """
     can_follow = _can_follow_failure if option == ON_FAILURE else _can_follow_settlement
     if can_follow(passes, takes):
         return None
@@ -61,7 +65,10 @@ def signature_warning(
 
 
 def _failure_details(original: inspect.Signature, follow_up: inspect.Signature) -> list[str]:
-    """A parameter that both functions have gets the task's argument, and not the failure's detail."""
+    """Return the names of the details that the follow-up task gets.
+
+    A parameter that both functions have gets the task's argument, and not the failure's detail.
+    """
     return [name for name in _FAILURE_DETAILS if name in follow_up.parameters and name not in original.parameters]
 
 

@@ -43,7 +43,7 @@ _NORMAL_CLOSES = (1000, 1001, 1012)  # Normal closure, going away, and restart.
 OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
 CLOSE_SECONDS = 2.0
 LOOKUP_SECONDS = 5.0
-VIOLATIONS_MAX = 3
+VIOLATIONS_MAX = 3  # protocol errors in a row, after which the worker gives up
 # Codes with three digits are HTTP statuses of the handshake, and those with four are WebSocket close codes.
 _CREDENTIAL_REFUSED = (401, 4401)
 _FORBIDDEN = (400, 403, 4403)
@@ -104,9 +104,9 @@ class Link:
         self._frames_due.set()
 
     def reconnect(self) -> None:
-        """Drop the connection, to send a changed `hello`."""
+        """Drop the connection, so that the next one announces the worker's changed queues or handlers."""
         if self._connection is None:
-            # A handshake with the outdated `hello` may be in progress. Wait for that connection, and then drop it.
+            # A connection that is being opened may have sent the old `hello`. Wait until it is open, and drop it then.
             self._loop.call_later(HANDSHAKE_POLL_SECONDS, self.reconnect)
         else:
             self._abort_connection()
@@ -208,7 +208,11 @@ class Link:
             self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer when the protocol must resize its reserve, but not while it postpones sending."""
+        """Set a timer that wakes the writer when the protocol next reviews the size of its reserve.
+
+        If the protocol is backing off after an error (`retry_at`), it would send nothing, so the timer waits for that
+        too.
+        """
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)
@@ -231,6 +235,8 @@ class ConnectionFailure(Exception):
 
 
 class Connector:
+    """Opens connections, chooses among the servers, and decides whether a failure is worth another try."""
+
     def __init__(
         self,
         protocol: WorkerProtocol,
@@ -247,7 +253,7 @@ class Connector:
         self._log_event = log_event
         self._tried_urls: set[str] = set()
         self._reachable = True  # False once an outage was logged, so that it is logged only once.
-        self._old_urls: set[str] = set()
+        self._old_urls: set[str] = set()  # the servers that were logged as too old
         self._violations = 0
 
     async def open(self) -> ClientConnection:
@@ -321,7 +327,7 @@ class Connector:
             self._log_event("node_too_old", url=url, version=MIN_SERVER_VERSION)
 
     async def choose_node(self) -> None:
-        """Try the listed servers in turn, because one that was killed stays listed for a while."""
+        """Switch to a listed server that has not been tried yet. One that was killed stays listed for a while."""
         if self._find_nodes is None:
             return
         try:
@@ -339,6 +345,7 @@ class Connector:
             self._use(replace(self.credentials, url=untried[0]))
 
     def _renew_credential(self) -> bool:
+        """Read the credentials again, and return whether they have a new token."""
         fresh = self.credentials.read_again()
         if fresh.token == self.credentials.token:
             return False
@@ -378,6 +385,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
+    """Return the error message of a refused handshake, or None if the response is not Orbit's."""
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None

@@ -21,7 +21,7 @@ _INDENT: Final = "  "
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """`length` is that of the whole document, which is served at `address`."""
+    """The start of a document. `length` is that of the whole document, which is served at `address`."""
 
     text: str
     length: int

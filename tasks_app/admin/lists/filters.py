@@ -47,12 +47,12 @@ def reject(request: HttpRequest, message: str) -> Q:
     """Shows an error and matches nothing. Ignoring an invalid filter would widen a bulk action or an export."""
     scan = scan_of(request)
     scan.errors.append(message)
-    scan.is_indexed = True
+    scan.is_indexed = True  # Nothing can match, so the page must not scan.
     return Q(pk__in=[])
 
 
 def within_keys(request: HttpRequest, key_range: Q) -> Q:
-    """Limits the scan to these primary keys."""
+    """Limits the scan to a range of primary keys, and returns that range as the filter's condition."""
     scan_of(request).key_range &= key_range
     return key_range
 
@@ -187,18 +187,22 @@ class DeletedFilter(OnlyFilter):
 class UnresponsiveFilter(OnlyFilter):
     title = _("Unresponsive")
     parameter_name = "silent"
-    heartbeat: str  # a field's name
+    heartbeat: str  # the name of the field with the time of the last heartbeat
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         return queryset.filter(self.condition, **{f"{self.heartbeat}__lt": seconds_ago(SILENT_NODE_SECONDS)})
 
 
 def annotate_now(rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Gives each row the database's current time, for `heartbeat_age`."""
     return rows.annotate(now_us=Value(database_now_us(), output_field=BigIntegerField()))
 
 
 def heartbeat_age(at: datetime, now_us: int, *, is_expected: bool) -> str:
-    """`is_expected` is False for a stopped process, whose heartbeat cannot be overdue."""
+    """Returns the age of a heartbeat as text, and says if it is overdue.
+
+    `is_expected` is False for a stopped process, whose heartbeat cannot be overdue.
+    """
     at_us = min(from_datetime(at), now_us)
     age = relative_text(at_us, now_us)
     is_overdue = is_expected and now_us - at_us > SILENT_NODE_SECONDS * US_PER_SECOND

@@ -3,8 +3,14 @@
 A scan could need many pages to reach an old task, so a mode first looks in an index where it can. `few_values` returns
 None if there are too many matches to list, and such a key or tag is *large*.
 
-A `Match` (`lists/search.py`) can shorten the scan: `key_range` bounds the task IDs, `candidates` lists likely ones, and
-`is_indexed` avoids scanning. With `is_final`, the other modes are ignored.
+Each `_by_` function is a mode. It gets the filtered `rows` and the term, and returns a `Match`, or None if the term
+cannot mean that. Besides its condition, a `Match` can have these fields:
+
+    is_indexed   an index answers the condition, so the list need not scan
+    key_range    the range of task IDs that can match ("key" means the primary key here)
+    candidates   a source of the IDs that can match, which the list reads instead of scanning all tasks
+    in_range     a cheaper form of the condition, for the range of IDs that one page scans
+    is_final     the term can mean nothing else, so the other modes are ignored
 """
 
 import re
@@ -73,6 +79,7 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
 
 
 def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
+    """Returns the notes that explain a search without results."""
     scan, notes = listing.scan, []
     if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
         return []
@@ -161,7 +168,7 @@ def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match 
 def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     if len(term) <= json_search.TERM_CHARACTERS_MAX:
         return Match(json_search.has_argument(term))
-    if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE:
+    if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE:  # A long term is an error only if the user chose this mode.
         return None
     message = gettext("To search by argument, enter at most %(count)s characters.")
     return Match(filters.reject(request, message % {"count": json_search.TERM_CHARACTERS_MAX}))
@@ -220,6 +227,7 @@ def _around(lowest: str | None, highest: str | None) -> Q:
 
 
 def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    # Unless the user chose this mode, it applies only to a term that begins like a member of a JSON object.
     if request.GET.get(SEARCH_MODE) != _JSON_MODE and not _JSON_MEMBER.match(term):
         return None
     contains = payload_contains(term) | json_contains("result", term) | json_contains("error", term)
@@ -229,7 +237,7 @@ def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | N
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
     condition = Q(error_code=term)
     if _may_read_contents(request):
-        text = term.removesuffix("…") or term
+        text = term.removesuffix("…") or term  # The term may be copied from a page, which shortens long errors.
         condition |= _error_says(text)
         code, _separator, message = text.partition(": ")
         if message:

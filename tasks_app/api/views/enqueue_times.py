@@ -39,7 +39,7 @@ def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
 
 
 def indexes_from_acceptance(request: HttpRequest, items: int) -> set[int]:
-    """These items' enqueue times only decide whether a bulk cancel covers them."""
+    """Returns the indexes of the exempt items. Their enqueue times only decide whether a bulk cancel covers them."""
     parts = set(_parts(request, _EXEMPT_HEADER))
     if not parts.issubset(map(str, range(items))):
         raise InvalidArgument.field(_EXEMPT_HEADER, f"must be {_EXEMPT_FORMAT}")

@@ -135,13 +135,13 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     """`Backend` and `PooledWrapper` document the members that this overrides."""
 
     dialect = MySQLDialect()
-    sends_batches = True
-    has_result_sets = True
-    session_attributes = ("_used_at", "_lock_wait")
+    sends_batches = True  # A cursor accepts packets,
+    has_result_sets = True  # and gives a result for each of their statements.
+    session_attributes = ("_used_at", "_lock_wait")  # These go to the pool together with the connection.
     SchemaEditorClass = DatabaseSchemaEditor
     _begin_pending = False  # A transaction has sent no statement yet, so the server has nothing to commit or roll back.
-    _lock_wait = ROW_LOCK_SECONDS
-    _lock_wait_wanted = ROW_LOCK_SECONDS
+    _lock_wait = ROW_LOCK_SECONDS  # the session's current `innodb_lock_wait_timeout`
+    _lock_wait_wanted = ROW_LOCK_SECONDS  # the value for the next transaction
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
@@ -161,21 +161,25 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return MySQLUpkeep(self)
 
     def writing(self, seconds: float) -> AbstractContextManager[None]:
-        """Restores nothing, because each transaction sets its own timeout."""
+        """Chooses the lock timeout of the next transaction. Nothing needs restoring, because each one sets its own."""
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         return nullcontext()
 
     @property
     def channel(self) -> None:
+        """None, because MySQL has no notifications."""
         return None
 
     def transaction_end_sql(self) -> None:
-        """Awaiting a lost COMMIT needs no statement, because InnoDB's locking reads wait for uncommitted inserts."""
+        """Returns no statement with which to wait for a transaction whose COMMIT got no response.
+
+        The caller checks the outcome with a locking read, and on InnoDB that already waits for uncommitted inserts.
+        """
         return None
 
     @contextmanager
     def long_statements(self) -> Iterator[None]:
-        """Affects only connections opened during the block."""
+        """Raises the driver's timeouts for the connections that are opened during the block. Open ones keep theirs."""
         default = self.settings_dict["OPTIONS"]
         seconds = time_limits.STATEMENT_SECONDS_MAX
         self.settings_dict["OPTIONS"] = {**default, "read_timeout": seconds, "write_timeout": seconds}

@@ -42,7 +42,7 @@ _REPLAYS_OUTDATED_CALL: Final = Q(first_task_id__isnull=False) & Exists(
     Task.objects.filter(_HAS_LATER_CALL, pk=OuterRef("first_task_id"))
 )
 
-Selection = Mapping[str, int | None]  # None accepts any revision.
+Selection = Mapping[str, int | None]  # each task's expected revision by its ID; None accepts any revision
 Result = Receipt | Outcome | OrbitError | None  # of a replay, of a cancel, of a refusal, and of any other success
 IsOver = Callable[[], bool]
 
@@ -60,6 +60,7 @@ class Report:
         return failure is not None and (isinstance(failure, Unavailable) or is_database_unavailable(failure))
 
     def complete(self) -> Report:
+        """Raises the failure that ended the run, if there was one."""
         if self.failure is not None:
             raise self.failure
         return self
@@ -127,7 +128,7 @@ class _Runner:
                 yield page
 
     def _split(self, verb: SelectiveVerb, page: Selection) -> Iterator[Selection]:
-        """Only neighbors share a transaction, so that the tasks are changed in their order."""
+        """Yields neighboring ordinary tasks as one batch, and every other task alone. This keeps their order."""
         found = with_ids(Task, list(page)).filter(verb.ORDINARY).values_list("task_id", "revision")
         ordinary = {task_id for task_id, revision in found if page[task_id] in (None, revision)}
         for is_ordinary, task_ids in groupby(page, key=ordinary.__contains__):
@@ -168,7 +169,7 @@ class _Runner:
 
 @dataclass(frozen=True, slots=True)
 class Cancel(Verb):
-    """Ignores the revisions."""
+    """Cancels the tasks, whatever their revisions are."""
 
     STATES = CANCELABLE
 
@@ -235,7 +236,7 @@ class RunNow(Verb):
 @dataclass(frozen=True, slots=True)
 class Dismiss(SelectiveVerb):
     STATES = frozenset({TaskState.FAILED})
-    ELIGIBLE = Q(attention="DEAD")
+    ELIGIBLE = Q(attention="DEAD")  # the dead letters
     ORDINARY = Q(state=TaskState.FAILED, replayed_as=None, sequence_key=None)
 
     actor: Actor

@@ -47,6 +47,7 @@ class FirstKeys(NamedTuple):
     clock: int  # a counter, not a time
     next_opens_at: int | None  # of the closed key that opens first
     backlogs: list[Backlog]
+    # The tasks without a key have no backlog rows, so their contender and first tasks are read directly.
     keyless: Contender
     keyless_tasks: list[Candidate]
 
@@ -74,12 +75,12 @@ def read_first_keys(
     """Returns the keys that could get one of the claim's slots.
 
     It omits the `skipped` backlogs, which an earlier read found closed or without tasks. A `Seek` is a lane and handler
-    that the worker takes. Each reads `extra_rows` more backlogs.
+    that the worker takes. For each seek, it reads `extra_rows` more backlogs than the claim needs.
     """
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
-    outdated = set(unwritten.keys)  # Their stored shares are stale, so their slots are counted.
+    outdated = set(unwritten.keys)  # Their stored shares are stale, so their slots are counted from the tasks.
     # The row of a key that was just served still has its old rank, and can push a deserving key beyond the limit.
     just_served_keys = {key for key, change in changes.items() if change.claimed} | {
         turn.key for turn in unwritten.turns
@@ -106,7 +107,7 @@ def read_first_keys(
 
     round_robin = _round_robin_of(backlog_of.values(), clock, keyless_turn)
     round_robin.replay(unwritten.turns, tx.now_us)
-    ledger.keys.note_read(queue_id, round_robin)
+    ledger.keys.note_read(queue_id, round_robin)  # The claim advances this copy as it serves keys.
     positions = round_robin.positions
     for key_and_group, backlog in backlog_of.items():
         if backlog.key in outdated:
@@ -145,7 +146,7 @@ def _reopen_due_keys(ledger: Ledger, queue_id: str, found: Iterable[Backlog], ca
 
 
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
-    """Whether a read should check that each row has a task, which is slower, but faster than reading twice.
+    """Whether the query should leave out backlogs without tasks. That slows it down, but saves a second read.
 
     Servers that defer their changes leave the rows of emptied keys behind for a while. Once a claim has met some
     (`has_found_some`), the check stays on for `_CHECK_ROWS_SECONDS`.
@@ -195,6 +196,7 @@ def _backlogs_query(
     if skips_empty:
         select += f" AND ({backlogs.has_tasks_sql(tx)}) IS NOT NULL"
     in_order = select.format(tx.dialect.force_index("key_backlog_in_order"))
+    # Each arm is one SELECT of the union. The first finds the closed backlogs whose time to reopen has come.
     arms = [f"{in_order} AND opens_at BETWEEN %s AND %s ORDER BY opens_at LIMIT %s"]
     params: list[Any] = [queue_id, backlogs.OPEN + 1, tx.now_us, _DUE_KEYS_MAX]
     for _, lane, handler_ref in seeks:
@@ -257,6 +259,7 @@ def _unwritten_backlogs(
     missing = [key_and_group for key_and_group in keyed_groups if key_and_group not in found]
     if not missing:
         return []
+    # A new backlog is a copy of any other backlog of its key, the *model*.
     model_by_key = {backlog.key: backlog for backlog in found.values()}
     unread_keys = {key for key, _ in missing} - model_by_key.keys()
     for key, gate in key_gates.read(tx, queue_id, unread_keys).items():

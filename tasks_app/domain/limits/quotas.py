@@ -28,11 +28,14 @@ class RunningLimit(Exception):
 class CounterWrites(NamedTuple):
     statements: list[Query]
     check: Callable[[Sequence[int]], None]  # takes the statements' row counts
-    queues: Mapping[str, tuple[int, int]]
+    queues: Mapping[str, tuple[int, int]]  # the changes of (unfinished, running), by queue
     parts: Collection[str]  # the queues in which a count part is written instead of the queue's row
 
     def locks_queue_for_running_tasks(self, queue_id: str) -> bool:
-        """Whether the writes lock the queue's row by changing `running`, and involve no parts."""
+        """Whether the statements change `running` in the queue's own row, and write no count parts.
+
+        They then take the lock that a change to the queue's fairness keys needs, so the caller need not take it first.
+        """
         _unfinished, running = self.queues.get(queue_id, (0, 0))
         return running != 0 and not self.parts
 
@@ -55,7 +58,10 @@ class Counters:
         return running
 
     def take_writes(self, *, checks_limits: bool) -> CounterWrites:
-        """Returns the writes for the changes so far, and forgets those changes."""
+        """Returns the writes for the changes so far, and forgets those changes.
+
+        `checks_limits` is False for submissions that may exceed the quotas, such as tasks that a recovery restores.
+        """
         queues, applications = self.queues, self._applications
         self.queues, self._applications = {}, {}
         parts = count_parts.this_process.parts_in(queues)
@@ -141,6 +147,7 @@ def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: b
 
 
 def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
+    """Whether a limit explains why the update of a queue's row matched nothing. The other cause is count parts."""
     queue = Queue.objects.only("parts_folded_at", "unfinished", *count_parts.LIMITS).get(pk=queue_id)
     if queue.parts_folded_at is not None:
         return False
@@ -187,6 +194,7 @@ class StartBudget:
         return min(self.starts * self.per_us, self.level + max(0, now_us - self.level_at) * self.starts)
 
     def left(self, now_us: int) -> int:
+        """Returns the number of starts that are available now."""
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:

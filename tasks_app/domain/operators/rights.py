@@ -120,7 +120,7 @@ def application_ids_of(user_id: int) -> frozenset[str] | None:
 
 
 def restrict_to_applications(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
-    """With an empty set, the user sees every tenant."""
+    """Sets the applications that a user can see. With an empty set, the user sees every tenant."""
 
     def run(tx: Tx) -> None:
         before, after = sorted(application_ids_of(user_id) or ()), sorted(application_ids)
@@ -175,14 +175,19 @@ def change_namespace_limits(operator: Operator, namespace: Namespace, changes: M
 
 
 def _require_unrestricted(operator: Operator, right: Right) -> None:
-    """Refuses restricted operators, who could evade a namespace's limits on plans and queues by adding another."""
+    """Requires the right, and an operator who is not restricted to some applications.
+
+    A restricted one could otherwise evade a namespace's limits on plans and queues by adding another namespace.
+    """
     operator.require(right)
     if operator.application_ids is not None:
         raise errors.PermissionDenied("you do not have permission for this action")
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
-    """`seen` is the application as the form showed it, and RevisionConflict means that it changed.
+    """Sets an application's quotas.
+
+    `seen` is the application as the form showed it, and RevisionConflict means that it changed.
 
     Quotas protect tenants from each other, so an operator who is restricted to applications gets PermissionDenied.
     """
@@ -207,7 +212,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
 
 
 def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any) -> IssuedCredential:
-    """`key` becomes the credential's id, so that a form that is sent twice raises AlreadyExists the second time."""
+    """Issues a credential with the id `key`, so that a form that is sent twice raises AlreadyExists the second time."""
     allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
     if not ids.is_id(key):
         raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")
@@ -243,7 +248,10 @@ def revoke(operator: Operator, credential: Credential, *, reason: str) -> None:
 def record_task_export(
     operator: Operator, *, file_format: str, with_payloads: bool, filters: Mapping[str, str]
 ) -> None:
-    """Raises PermissionDenied. Call this before reading any task, so that an interrupted export is recorded too."""
+    """Checks the rights for an export, and writes its audit entry.
+
+    Call this before reading any task, so that an interrupted export is recorded too.
+    """
     operator.require(Right.EXPORT_TASKS)
     if with_payloads:
         operator.require(Right.READ_PAYLOAD)
@@ -271,6 +279,7 @@ def admit_project_user(application_name: str, login: Login) -> Operator:
 
 
 def project_operator(name: str, role: str, application_id: str) -> Operator:
+    """Returns a project's user with the permissions of the group `role`, except those for the whole server."""
     granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
     names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
     rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS

@@ -52,7 +52,7 @@ class Synced:
     updated: list[str] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
-    to_refresh: list[following.Outdated] = field(default_factory=list)
+    to_refresh: list[following.Outdated] = field(default_factory=list)  # run-time plans that the worker must refresh
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +85,8 @@ def sync(
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
 
-    `options_digest` is a hash of the options of the `tasks`. Only a worker that sends it gets plans to refresh, which
-    it later answers with `refreshes`.
+    `options_digest` is a hash of the options of the `tasks`. If a worker sends it, the result may list run-time plans
+    to refresh. The worker sends their current options as `refreshes` in a later sync.
     """
 
     def run(tx: Tx, *, fire_first: bool) -> Synced:
@@ -106,6 +106,7 @@ def sync(
         synced = _apply(tx, caller, actor, source, definitions, aliases, max_plans=max_plans, fire_first=fire_first)
         prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
+            # Run-time plans follow their tasks to a new name or queue.
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
         if options_digest is not None and is_newest_worker(tx, caller.namespace_id, source, worker_id):
@@ -267,6 +268,7 @@ def inherit_fire_times(plan: Plan, definition: PlanDefinition, former: Plan) -> 
 
 
 def copy_pause(tx: Tx, actor: Actor, origin: Plan, removed: Plan) -> None:
+    """Pauses or resumes the `removed` plan, so that it agrees with `origin`."""
     if removed.paused != origin.paused:
         action = "plan.pause" if origin.paused else "plan.resume"
         plans.write(tx, actor, action, removed, {"paused": origin.paused, "note": origin.note}, reason=origin.note)
@@ -300,13 +302,14 @@ def _declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str
 
 
 def is_newest_worker(tx: Tx, namespace_id: str, source: str, worker_id: str) -> bool:
+    """Whether the worker is the last one to have started, among those that run with the set in effect."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id, plan_set__source=source)
     running = workers.filter(expires_at__gt=to_datetime(tx.now_us))
     return running.order_by("-plan_set_id", "-pk").values_list("worker_id", flat=True).first() == worker_id
 
 
 def withdraw_worker(tx: Tx, namespace_id: str, worker_id: str) -> None:
-    """The stopping worker's plans remain until another worker declares a different set."""
+    """Lets a stopping worker's row expire soon. Its plans remain until another worker declares a different set."""
     end = to_datetime(tx.now_us + STOP_GRACE_SECONDS * US_PER_SECOND)
     PlanSetWorker.objects.filter(namespace_id=namespace_id, worker_id=worker_id, expires_at__gt=end).update(
         expires_at=end
@@ -319,6 +322,7 @@ def has_running_worker(tx: Tx, namespace_id: str, source: str) -> bool:
 
 
 def _make_room(tx: Tx, namespace_id: str) -> None:
+    """Deletes the namespace's expired workers, and raises an error if it still has too many for another."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     workers.filter(expires_at__lte=to_datetime(tx.now_us)).delete()
     if (count := workers.count()) >= WORKERS_MAX:

@@ -41,7 +41,7 @@ class Period:
 PERIODS: Final = (Period("hour", 3600, 60), Period("day", 24 * 3600, 600), Period("week", WEEK_SECONDS, 3600))
 # How long rows are kept, by the length of their span in seconds.
 KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: (KEPT_DAYS * 24 + 2) * 3600}
-# The SQL for a group's ID, its name and the join that these need.
+# For each way to group a report: the SQL for a group's ID, for its name, and for the join that these need.
 _GROUPS: Final = {
     "application": ("q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id"),
     "queue": ("t.queue_id", "q.name", ""),
@@ -50,6 +50,7 @@ _GROUPS: Final = {
 
 
 def store() -> None:
+    """Moves this process's counts from memory to the database. After an error, the rest stay in memory."""
     counted = iter(tallies.drain().items())
     while batch := dict(islice(counted, BATCH_ROWS)):
         try:
@@ -74,6 +75,7 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
                 sums[index] += number
     # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
     keys = sorted(rows)
+    # The first `THROUGHPUT_COUNTERS` numbers of a row go to this table, and the rest to `orbit_run_tally`.
     _add_rows(tx, "orbit_throughput", COUNTER_COLUMNS, [(*key, *rows[key][:THROUGHPUT_COUNTERS]) for key in keys])
     runs = []
     for key in keys:
@@ -134,7 +136,7 @@ class ReportLine:
     identity: str
     name: str
     now: Figures
-    before: Figures | None
+    before: Figures | None  # the same period a week earlier; None if nothing is recorded for it
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +243,7 @@ class FunctionReport:
 
 
 def function_report(period: Period, tenants: Tenants = None) -> FunctionReport:
-    """Includes idle functions, and the current span."""
+    """Returns the figures of every function, including idle ones. Unlike `overview`, it includes the current span."""
     versions: dict[tuple[str, str], list[int]] = defaultdict(list)
     handlers = filter_by_tenants(Handler.objects.all(), "namespace__application_id", tenants)
     for ref, namespace_id, name in handlers.values_list("pk", "namespace_id", "handler"):

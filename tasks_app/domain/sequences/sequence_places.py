@@ -28,7 +28,7 @@ _MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}
 
 
 class _OrderedGroup(NamedTuple):
-    """`field` and `noun` name the group in an error."""
+    """A sequence or debounce group, whose submissions must be accepted in order. `field` and `noun` are for errors."""
 
     field: str
     noun: str
@@ -71,7 +71,11 @@ def _may_run(new: NewTask) -> bool:
 
 
 def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:
-    """Existing rows stay unchanged. A new sequence's positions start at the current time, above any deleted one's."""
+    """Locks the sequences, after creating the missing ones.
+
+    The positions of a new sequence start at the current time, so they exceed those of a deleted one with its key. Its
+    `head_position` is the one that its first task will get.
+    """
     columns = ("sequence_id", "namespace_id", "sequence_key", "head_id", "head_position", "last_position")
     rows = sorted(
         (sequence_id, namespace_id, key, _NO_HEAD, tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
@@ -97,14 +101,15 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
     """Whether accepting the submission could put it before a refused one that its sender will repeat."""
     group = _ordered_group(submission)
-    # With `earlier_refusal` (see `remaining_items`), it is refused or is a duplicate, so it cannot pass anything.
+    # A submission with `earlier_refusal` (see `remaining_items`) will be refused too, unless it is a duplicate. Neither
+    # adds a task, so it cannot pass the refused one.
     if group is None or submission.earlier_refusal is not None:
         return False
     return any(_ordered_group(earlier) == group for earlier in refused)
 
 
 def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
-    """Returns the items of a batch that have no result yet. `errors` covers those before them.
+    """Returns the items of a batch that have no result yet. `errors` has an error or None for each earlier item.
 
     If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence or
     debounce group must not pass it, so they get the same kind of error in `earlier_refusal`.
@@ -163,7 +168,10 @@ class SequenceRoom:
 
 
 def _sequences_of(parent_id: str) -> set[str]:
-    """Returns the ancestors' sequences, up to one that has ended for good and so no longer waits for descendants."""
+    """Returns the sequences of a task and its ancestors.
+
+    It stops at the first one that has ended for good, because that no longer waits for its descendants.
+    """
     sequence_ids = set()
     ancestors = Task.objects.only("state", "namespace_id", "sequence_key", "parent_task_id")
     ancestor = ancestors.filter(pk=parent_id).first()

@@ -27,15 +27,15 @@ Row = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class CounterDrift:
-    kind: str
-    identity: Any
+    kind: str  # "application", "queue" or RESOURCE_KEY
+    identity: Any  # the row's primary key
     stored: dict[str, int]
     counted: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A note is harmless and goes away by itself, and a `drift` can be repaired."""
+    """Something that a check has found. A note is harmless and goes away by itself, and a `drift` can be repaired."""
 
     check: str
     object_id: str
@@ -80,7 +80,10 @@ def walk_resource_keys(sql: str) -> Iterator[Row]:
 
 
 def sql_list(words: Iterable[str]) -> str:
-    """Only a constant list lets a subquery use the index. Pass only Orbit's own enum values."""
+    """Returns the words as an SQL list of literals. Pass only Orbit's own enum values, because nothing is escaped.
+
+    With parameters instead of literals, a subquery would not use the index.
+    """
     return "(" + ", ".join(f"'{word}'" for word in sorted(words)) + ")"
 
 
@@ -117,6 +120,7 @@ def _check_resource_keys() -> Iterator[Finding]:
 
 
 def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
+    """Compares one row's stored counters with a count of its tasks. Returns None if they agree or the row is gone."""
     index = tx.dialect.force_index("task_to_claim")
     tasks_of_row = {
         "application": f"{index} WHERE queue_id IN (SELECT queue_id FROM orbit_queue WHERE application_id = %s)",

@@ -63,7 +63,7 @@ assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """`answer` is the HTTP status, or why there was none."""
+    """The record of one request. `answer` is the HTTP status, or why there was none, and `ms` is the duration."""
 
     at: int
     type: str
@@ -124,7 +124,10 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Events without a position count as new, because only reading gives them one."""
+    """Returns the webhooks that are due and have new events.
+
+    Events without a position count as new, because they get one only when the feed is read.
+    """
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
@@ -144,6 +147,7 @@ def due() -> list[Due]:
 
 
 def deliver(due_hook: Due) -> None:
+    """Takes the webhook's lease, and sends its events until none is left, a delivery fails or its turn is over."""
     lease_until = _store(due_hook.webhook_id, due_hook.next_at)
     hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=due_hook.webhook_id).first()
     if lease_until is None or hook is None:
@@ -223,7 +227,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
 
 
 def _facts_by_task(events: list[Event]) -> dict[str, dict[str, Any]]:
-    """Messages never include a payload, result or error message."""
+    """Returns what a message says about each task. That never includes a payload, result or error message."""
     tasks = with_ids(Task, {event.task_id for event in events})
     rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
     names = ("queue", "handler", "attempts", "error_code")
@@ -286,7 +290,10 @@ def result_id_of(task_id: str) -> str | None:
 
 
 def _in_payload(task: Task) -> str | None:
-    """Only the SDK's payloads count. An `id` in any other is the user's data, which no webhook may reveal."""
+    """Returns the result ID from a payload that the SDK has written, or None.
+
+    An `id` in any other payload is the user's data, which no webhook may reveal.
+    """
     if task.handler.handler_version == celery_calls.VERSION:
         call = celery_calls.celery_call(task.payload)
         return call.id if call else None
@@ -299,6 +306,7 @@ def _in_payload(task: Task) -> str | None:
 
 
 def _from_key(task: Task) -> str | None:
+    """Derives the result ID from the task's idempotency key."""
     if task.reference is None:
         return task.task_id
     key = idempotency_keys([task.task_id]).get(task.task_id, "")

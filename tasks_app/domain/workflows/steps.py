@@ -31,7 +31,7 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StartItem, StepEvent, StepItem
 from tasks_app.states import EventType, Steps, StepState
 
-CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
+CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"  # the codes of StepRefused
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
 _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX
@@ -50,9 +50,10 @@ class StepRefused(Exception):
 
 
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
-    """Records the events in one transaction. `wait` says whether to wait for locked tasks.
+    """Records the events in one transaction. Without `wait`, a task that another transaction has locked is skipped.
 
-    Each answer is RECORDED, ALREADY (a repeat), LOST (the attempt no longer owns the task), LOCKED or INVALID.
+    Each answer is RECORDED, ALREADY (a repeat), LOST (the attempt no longer owns the task), LOCKED (skipped) or
+    INVALID.
     """
     if not items:
         return []
@@ -69,7 +70,9 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     by_task = load(tx, tasks.rows.values(), {item.name for item in items})
     ledger = Ledger(tx)
     results = []
-    in_doubt: set[str] = set()  # tasks that begin a once-only step here which may already have run before a restore
+    # After a restore, a once-only step may have run although its record is lost. If such a step begins here, its task
+    # is *in doubt*: the worker is answered LOST, so that it does not run the step, and the task becomes UNKNOWN.
+    in_doubt: set[str] = set()
     for item in items:
         row = tasks.running(item.ref)
         if row is None or row.task_id in in_doubt:
@@ -84,12 +87,12 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
         except StepRefused as refused:
             results.append(Result(item.ref.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
-        if may_be_repeat:  # The step stays open without running, and its task becomes UNKNOWN.
+        if may_be_repeat:
             in_doubt.add(row.task_id)
             results.append(Result(item.ref.attempt_id, Answer.LOST))
-        # The answer reports a cancel too, because the message `cancel` may reach the worker after its next step has
-        # begun.
         else:
+            # The answer reports a cancel too, because the message `cancel` may reach the worker after its next step has
+            # begun.
             results.append(Result(item.ref.attempt_id, answer, cancel_requested=row.cancel_requested_at is not None))
         if answer is Answer.RECORDED:
             event = EventType(f"STEP_{item.event.value}")
@@ -125,7 +128,7 @@ class _Step:
     # For a step with a reconcile function: how long its effects may take to arrive, and what to ask the worker.
     reconcile_after_ms: int | None = None
     reconcile_call: str | None = None
-    wait_kind: str | None = None  # set if the result is a wait's deadline
+    wait_kind: str | None = None  # for the record of a wait, whose result is its deadline: a sleep or a signal
 
 
 _COLUMNS = tuple(_Step.__annotations__)
@@ -145,6 +148,7 @@ class TaskSteps:
     copies: list[_Step] | None = None  # the cache of `_outcome_copies`; loaded only at a limit
 
     def report(self, item: StepItem) -> Answer:
+        """Applies a worker's event, and returns RECORDED or ALREADY. Raises StepRefused."""
         step = self.steps.get(item.name)
         before = StepState.UNDONE if step is None else step.state
         after = StepState.OPEN if item.event is StepEvent.BEGUN else StepState(item.event.value)
@@ -172,7 +176,7 @@ class TaskSteps:
         return is_first_start and self.row.may_have_run
 
     def put(self, name: str, state: StepState, result: str | None) -> _Step:
-        """Changes a record in memory, until `write`."""
+        """Creates or changes a record in memory, for `write` to store. Raises StepRefused at a limit."""
         step, now_us = self.steps.get(name), self.tx.now_us
         size = result_bytes(result)
         is_new = step is None or step.state == StepState.UNDONE
@@ -279,7 +283,7 @@ def _entry_bytes_sql(tx: Tx) -> str:
 
 
 def entry_bytes(name: str, size: int) -> int:
-    """This must agree with `_entry_bytes_sql`."""
+    """Returns the size of a record in a frame. This must agree with `_entry_bytes_sql`."""
     return size + len(name.encode()) + name.count('"') + name.count("\\") + _ENTRY_BYTES
 
 
@@ -333,9 +337,10 @@ def status_of(states: Container[str]) -> Steps:
 
 
 def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
-    """Only a worker that supports steps may resume a task that has some.
+    """Returns the task's columns that change with the status of its steps.
 
-    Claims select by handler, so such a task moves to a second row of its handler, which has `with_steps` set.
+    Only a worker that supports steps may resume a task that has some. Claims select by handler, so such a task moves to
+    a second row of its handler, which has `with_steps` set.
     """
     if row.steps == status:
         return {}
@@ -384,6 +389,7 @@ class StartingSteps:
             row = tasks.rows.get(item.ref.task_id)
             if row is not None and row.steps and item.starter.supports_steps:
                 sessions[row.task_id] = item.starter.session_id
+        # The tasks whose steps do not fit into this response. The caller refuses their starts for now.
         self.too_large = _exceeding_frame_limit(tx, sessions) if sessions else set()
         self._fitting = sessions.keys() - self.too_large
 

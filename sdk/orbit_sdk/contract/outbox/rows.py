@@ -9,7 +9,10 @@ Each row has a `kind`, and these members:
     SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
 
 `task_id` can be a reference. A call with `cancel` is a tombstone. With `from_acceptance`, its delay and deadline count
-from Orbit's acceptance. `own_options` are those that do not follow the task's code.
+from Orbit's acceptance, and not from `written_at`. `position` is the row's order in its outbox.
+
+A SCHEDULE row sets the schedule `name` to submit `task` at `times`, and deletes the schedules named in `deleted`.
+`own_options` are the members of `task` that the caller has chosen. Deploys update the others from the task's code.
 """
 
 import json
@@ -99,10 +102,12 @@ class Row(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The row's approximate length in a request, with 64 bytes for what `body_of` adds."""
         return len((self.request or self.payload or "").encode()) + len(json.dumps(self.members)) + 64
 
 
 def body_of(outbox: str, rows: Sequence[Row], queue_id_of: Callable[[str], str]) -> bytes:
+    """Return a request's body. The stored JSON is spliced in as text, with each queue's name replaced by its ID."""
     texts = []
     for row in rows:
         text = json.dumps(row.members, separators=(",", ":")).removesuffix("}")
@@ -139,6 +144,7 @@ def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None
     It always waits briefly, because a relay may have sent it just ahead of a newer call that should replace it.
     """
     shortest_ms = min(wait_ms, LATE_WAIT_MS)
+    # That brief wait takes at most half of the time until the call's deadline, so that the call can still start.
     if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:
         shortest_ms = max(0, expires_in_ms - outbox_ms) // 2
     return max(wait_ms - outbox_ms, shortest_ms)

@@ -34,12 +34,14 @@ def current_scope() -> tenants.Scope:
 
 
 def marked(message: Message, scope: tenants.Scope) -> Message:
+    """Return the message with the scope's tenant in its properties, if the project has CURRENT_TENANT."""
     if orbit_backend().options.get("CURRENT_TENANT") is None:
         return message
     return replace(message, properties={**message.properties, TENANT: scope.tenant or ""})
 
 
 def of_request(request: Request) -> str | None:
+    """Return the tenant that `marked` has recorded: "" for none, and None if the message was not marked."""
     tenant: str | None = request.message.properties.get(TENANT)
     return tenant
 
@@ -51,11 +53,12 @@ def visible(deliveries: QuerySet[Delivery]) -> QuerySet[Delivery]:
 
 
 def owned_by(tenant: str) -> Q:
-    """Match a tenant's rows. A database's collation may ignore case, and a regex does not."""
+    """Match a tenant's rows. The regex makes the match exact, because a database's collation may ignore case."""
     return Q(tenant=tenant, tenant__regex=re.escape(tenant))
 
 
 def activated(request: Request, attempt: object = None) -> AbstractContextManager[None]:
+    """Return a context in which the request's tenant is active. `attempt` is the attempt's context, for middleware."""
     return tenant_activation.activated(orbit_backend().options, of_request(request) or None, attempt)
 
 

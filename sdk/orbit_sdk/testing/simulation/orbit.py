@@ -67,6 +67,7 @@ class _Faults:
     lost_answers: list[bool] = field(default_factory=list)  # for each, whether the request takes effect
     unknown_commits: list[bool] = field(default_factory=list)  # for each, whether the task is accepted
     garbled_answers: int = 0
+    # The crashes, each as a step's name and a moment: "report" (before its result is recorded) or "after".
     deaths: list[tuple[str, str]] = field(default_factory=list)
 
 
@@ -250,6 +251,7 @@ class _MemoryTransport:
         return 201 if is_new else 200, {"data": data}
 
     def _resolve(self, task_id: str) -> str:
+        """Return the ID of the task that a reference stands for. Any other ID is returned as it is."""
         if task_id not in self._store.tasks:
             for (operation, key), (_, receipt) in self._store.records.items():
                 if operation == "task.submit" and reference_of(key) == task_id:
@@ -401,6 +403,7 @@ class _MemoryTransport:
     def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
         # If a limit refuses an item of a sequence, its later items are refused too, or they would overtake it.
         times = enqueue_times(headers)
+        # These are the indexes of the items whose delay and deadline count from now, and not from their enqueue time.
         from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")
         results: list[Json] = []
         stopped = False

@@ -7,6 +7,8 @@ where a part is one of these:
     {"chain": [part, …]}    {"group": [part, …]}    {"chord": [part, …], "then": part}
 
 `given` has the previous stage's result. A task receives it before its own arguments, unless its part is `immutable`.
+
+A payload or a group's result that would exceed Orbit's limits is stored in a *short* form (`large_flows.py`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -59,6 +61,8 @@ def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     if "group" in part:
         results = _run_stage(ctx, stage=1, parts=part["group"], given=given)
         if is_larger(_with_decimals_marked(ctx, results), RESULT_BYTES_MAX):
+            # The results are too large, so the flow returns the IDs of the tasks that have them, from the gather's
+            # record.
             record = GatherRecord.decode(ctx._require_steps().done[gather_name(1)])
             return short_result(record.task_ids)
         return results
@@ -73,7 +77,8 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     expires_in_ms = None
     deadline = ctx.task.deadline_at
     if deadline is not None:
-        # A later attempt must submit the same children, so the time left is recorded as a step.
+        # A later attempt must submit the same children, so the time left is recorded as a step. The step's function is
+        # `max`, which makes it at least 1 ms.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
@@ -126,6 +131,7 @@ def _is_nested_flow(part: Mapping[str, Any]) -> bool:
 
 
 def _receiver(part: Mapping[str, Any]) -> str | None:
+    """Return the name of a task in the part that would get the previous results, or None if no task needs them."""
     if "handler" in part:
         return None if part.get("immutable") else str(part["handler"])
     if "chain" in part:

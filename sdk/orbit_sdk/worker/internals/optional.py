@@ -1,6 +1,6 @@
 """The private names of the optional libraries: psycopg's pool, PyMySQL and Sentry's SDK.
 
-One that is installed but unused is neither imported nor reported.
+The check at startup covers only the libraries that the program uses, and imports no other.
 """
 
 import sys
@@ -11,12 +11,14 @@ from typing import Any
 from orbit_sdk.worker.internals.checking import Names
 
 # The SDK replaces the pool's health check, to give it a time limit.
+# Each lambda builds an instance for the check, because the class itself lacks the attributes.
 _POOL_NAMES = (Names("psycopg_pool:ConnectionPool", ("_check",), lambda kind: kind(open=False, name="orbit-check")),)
 
 # Without this, Orbit cannot cut the driver's silent connections.
 _PYMYSQL_NAMES = (Names("pymysql.connections:Connection", ("_sock",), lambda kind: kind(defer_connect=True)),)
 
-# Every supported version has these. One that lacks another hook does not send that kind of data either.
+# Every supported version has these two hooks. The masking also uses newer ones, such as `before_send_log`. They need no
+# check, because a version that lacks one of them does not send that kind of data.
 _SENTRY_HOOKS = ("before_breadcrumb", "before_send")
 # Without these, the arguments of sensitive tasks reach Sentry unmasked.
 _SENTRY_NAMES = (

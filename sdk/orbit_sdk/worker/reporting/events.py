@@ -111,6 +111,8 @@ _POLL_SECONDS = 0.005
 
 @dataclass(frozen=True)
 class EventLog:
+    """Prints or logs events in the calling thread."""
+
     quiet: bool = True
     as_json: bool = False
 
@@ -147,6 +149,7 @@ class EventLog:
 
 
 def configured_level() -> int:
+    """Return the log level that the program has chosen for the worker, or NOTSET if it has chosen none."""
     # The root logger starts at WARNING, so that level counts as a choice only if it writes to the console.
     own_level = _own_level()
     if own_level:

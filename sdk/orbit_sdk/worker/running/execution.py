@@ -75,6 +75,7 @@ async def execute_coroutine(
 
 
 def _begin(handler: Handler, context: Context) -> None:
+    """Set the attempt's context variables, and mark the task as sensitive if its handler is."""
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -89,6 +90,7 @@ def will_return(result: object, *, has_receivers: bool) -> None:
 
 
 def will_raise(error: BaseException, *, has_receivers: bool) -> None:
+    """Like `will_return`, for the exception that the handler is about to raise."""
     finisher = _finisher.get()
     if finisher is not None:
         finisher.announce_error(_exception_to_report(error), has_receivers)
@@ -105,6 +107,7 @@ class _Finisher:
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
     def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
+        """Pass the outcome to the worker. Only the first call has an effect."""
         on_outcome, self.on_outcome = self.on_outcome, None
         if on_outcome is not None:
             on_outcome(outcome, has_receivers)
@@ -129,6 +132,7 @@ class _Finisher:
             )
         steps = self.context._steps
         step_errors = () if steps is None else steps.errors
+        # The context keeps the IdempotencyConflict errors of `ctx.publish` and those of steps, so they are freed too.
         release_locals(*errors, *self.context._conflicts, *step_errors, keep=self.outer_error)
         return report
 
@@ -150,6 +154,10 @@ def _log_error(error: BaseException, context: Context) -> None:
 
 
 def _exception_to_report(error: BaseException) -> BaseException:
+    """Return the exception in a group that decides the outcome, or else `error` itself.
+
+    An unknown outcome or a simulated crash comes first. A group that has only waits counts as one wait.
+    """
     leaves = leaves_of(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):

@@ -54,7 +54,7 @@ class ItemReplies:
             self._slots.remove(attempt)
 
     def _on_renewed(self, attempt: Attempt, item: frames.RenewResult, sent_at: float, now: float) -> None:
-        finish_after_progress(attempt, self._outgoing)
+        finish_after_progress(attempt, self._outgoing)  # The `finish` may have waited for this renewal's progress.
         if isinstance(item, frames.RenewedItem):
             attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
             if item.message:
@@ -135,6 +135,7 @@ class ItemReplies:
 
 
 def _reports_loss(attempt: Attempt) -> bool:
+    """Whether the report has no outcome, and only tells the server that the handler has stopped."""
     return attempt.report is not None and attempt.report.outcome == "LOST"
 
 
@@ -178,7 +179,8 @@ class Resumption:
                 self._resend_reports(attempt, now)
         for attempt_id, item in server_attempts.items():
             if attempt_id not in self._slots:
-                # Attempt ids grow and offers arrive in their order, so a greater id cannot have arrived.
+                # Attempt ids rise, and offers arrive in that order. So the worker has never received an attempt whose
+                # id is greater than that of every offer that it has seen.
                 self._give_up_unknown_attempt(item, was_never_received=attempt_id > greatest_offered_id)
 
     def _resend_late_work(self, now: float) -> None:

@@ -47,7 +47,7 @@ class Burst:
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
     is_done: bool = field(default=False, init=False)
     _update_at: float = field(default=0.0, init=False)
-    _worked_at: float = field(default_factory=time.monotonic, init=False)  # the last answer TASKS or NOTHING
+    _worked_at: float = field(default_factory=time.monotonic, init=False)  # when `_ask` last gave TASKS or NOTHING
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
         checked_at = time.monotonic()
@@ -83,7 +83,7 @@ class Burst:
         return not is_sending and not has_work
 
     def _has_work(self) -> bool:
-        """Due work other than tasks may never get done, so the wait for it is limited."""
+        """Whether Orbit has work to wait for. Due work other than tasks may never get done, so that wait is limited."""
         due = self._ask()
         if due in ("TASKS", "NOTHING"):
             self._worked_at = time.monotonic()
@@ -96,8 +96,12 @@ class Burst:
         return not is_overdue
 
     def _ask(self) -> str:
-        """MAINTENANCE means a due task or schedule that is not queued yet."""
+        """Ask Orbit what is due for this worker: TASKS, NOTHING, MAINTENANCE or an inquiry.
+
+        MAINTENANCE means a due task or schedule that is not queued yet.
+        """
         handlers = [(handler.name, handler.version) for handler in self.worker.handlers]
+        # Every worker also runs the built-in handler of chains, groups and chords.
         handlers.append((FLOW_HANDLER, FLOW_VERSION))
         request = {
             "worker_name": self.worker.name,

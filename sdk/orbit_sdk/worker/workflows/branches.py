@@ -38,6 +38,7 @@ def current_task() -> asyncio.Task[object] | None:
 
 
 def sibling_tasks() -> set[asyncio.Task[object]]:
+    """Return the other asyncio tasks that run the same coroutine function as the current one."""
     own = current_task()
     if own is None:
         return set()
@@ -50,12 +51,15 @@ def _code_of(task: asyncio.Task[object]) -> object:
 
 
 class BranchChildren:
+    """Records the keys of a few children that branches publish, and tracks which of them are unreached."""
+
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.unreached = {name for name in journal.done if step_codec.is_branch_child_name(name)}
         self._counts = Counter(journal.done[name] for name in self.unreached)  # by the child's handler
 
     def reach(self, key: str) -> bool:
+        """Mark the child with this key as reached, and return whether it was recorded."""
         name = step_codec.branch_child_name(key)
         self.unreached.discard(name)
         return name in self._journal.done

@@ -161,7 +161,8 @@ class ChildKeys:
         self._numbers: Counter[str | None] = Counter()  # by scope
         self._equal_children: Counter[tuple[str | None, str]] = Counter()  # by scope and digest
         self._taken_by_branches: set[str] = set()  # numbered keys that `repeat_numbered` has used
-        self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}  # `_read_numbered`, by scope
+        # The cache of `_read_numbered`, by scope.
+        self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}
         self._lock = threading.Lock()
         self._matching = threading.Lock()  # It is held during requests, so an event loop must not take it.
 
@@ -178,10 +179,11 @@ class ChildKeys:
         return self._handler not in (None, _current_place())
 
     def of_caller(self, given: str) -> str:
-        """Prefix a key that the caller has chosen."""
+        """Return the idempotency key for a key that the caller of `ctx.publish` has chosen."""
         return f"{self._prefix}={given}"
 
     def next_numbered(self, scope: str | None) -> str:
+        """Return the key for the handler's next child, which is identified by its number in the scope."""
         with self._lock:
             while True:
                 self._numbers[scope] += 1
@@ -190,7 +192,8 @@ class ChildKeys:
                     return key
 
     def next_in_branch(self, scope: str | None, child: SubmitTask) -> str:
-        # Equal children are interchangeable, so any order numbers them.
+        """Return the key for a branch's child, which is identified by its content and options."""
+        # Children with the same digest are interchangeable, so it does not matter in which order they are numbered.
         options = (child.queue, child.priority, child.delay_ms, child.resource_key, child.sequence_key)
         content = digest([content_of(child), *map(str, options), str(child.fairness_key), *child.tags])
         with self._lock:
@@ -202,7 +205,8 @@ class ChildKeys:
     ) -> Accepted | None:
         """Resubmit a branch's child under the numbered key that a release before 2.0.0 gave it.
 
-        Return None if it has none, or if `key`, its current one, already has a task.
+        `key` is the one that this release derives from the child's content. Return None if `key` already has a task, or
+        if no earlier numbered child matches.
         """
         with self._matching:
             if scope not in self._earlier:

@@ -93,7 +93,7 @@ class Steps:
         # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
         self.has_outer_transaction = False
         self._numbers = numbers
-        self.wait = self._waits.pending  # what the suspended task waits for
+        self.wait = self._waits.pending  # what the task will wait for; empty until an operation suspends it
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
@@ -109,6 +109,7 @@ class Steps:
         self._lock = threading.Lock()
 
     def enter_handler(self) -> None:
+        """Record the handler's own thread, so that any other thread counts as a branch."""
         self._handler_thread = threading.get_ident()
 
     async def await_handler[T](self, handler: Awaitable[T]) -> T:
@@ -139,6 +140,7 @@ class Steps:
 
     @property
     def snooze(self) -> Snooze | None:
+        """The snooze that ends the attempt, if any steps have snoozed. The one with the widest hold wins."""
         if self.open_step_error is not None:
             return None  # A snooze must not hide an unknown outcome.
         return prevailing_snooze(self._snoozes)
@@ -156,7 +158,10 @@ class Steps:
         self._used_names.add(name)
 
     def admit(self, check: CancelCheck) -> None:
-        """Raise Cancelled if a cancel forbids new work, except inside a once step, which would become UNKNOWN."""
+        """Raise Cancelled if a cancel forbids new work, or if the lease is lost, so that no work could be recorded.
+
+        Nothing is raised inside a once step, because interrupting it would make the task UNKNOWN.
+        """
         if not self._is_inside_once_step():
             check.require_lease()
             check.before_new_work()
@@ -233,8 +238,9 @@ class Steps:
     ) -> Work:
         """Return the step's recorded result, raise its recorded exception, or run its function.
 
-        The exceptions in `refused` show that a once step has had no effect. `reconcile` declares its reconcile
-        function, as JSON. `check` says whether a cancel forbids this call.
+        The exceptions in `refused` show that a once step has had no effect. `reconcile` describes the call of its
+        reconcile function, as JSON that Orbit stores with the open step. `check` says whether a cancel forbids this
+        call.
         """
         call = _StepCall(Call(function, args, kwargs), check)
         if retry is not None and retry.is_default and self._is_inside_once_step():
@@ -268,8 +274,8 @@ class Steps:
             except Cancelled as error:  # It is not recorded, because it is about this attempt only.
                 self._used_names.remove(name)
                 if (check.refuses or check.cancellation.has_lost_lease) and self._calls[name] > _REFUSALS_MAX:
-                    # The task keeps catching Cancelled and retrying. Suspend it instead: Orbit ends a canceled task
-                    # that waits.
+                    # The task keeps catching Cancelled and calling the step again, and would never stop. So it is
+                    # suspended, with a wait that is already over. Orbit ends a canceled task when it waits.
                     raise self._waits.suspended(until=self._waits.woken_at) from error
                 raise
             except ChildFailed:  # It has a record of its own.
@@ -281,7 +287,10 @@ class Steps:
         return result
 
     def _note_failure(self, name: str, error: Exception, retry: StepRetry | None, outer_step: str | None) -> Work:
-        """Raises Suspended if the step gets another try, and Fail if the step's function has diverged."""
+        """Remember a step's exception, in case the task catches it, and free the step's name for another call.
+
+        Raises Suspended if the step gets another try, and Fail if the step's function has diverged.
+        """
         inner_step = self._caught.diverged_step
         if inner_step is not None:
             raise _exception_changed(inner_step, error) from error
@@ -303,6 +312,7 @@ class Steps:
 
     @contextmanager
     def _running_step(self, name: str) -> Iterator[None]:
+        """Count the step as running during the block, or hand the task back if a drain asks for that."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
                 # This wait is already over, so Orbit queues the task again at once.
@@ -383,7 +393,10 @@ class Steps:
     def _open_and_call(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """After an error the step stays open, unless the error is in `refused` or is the step's own snooze."""
+        """Report a once step as BEGUN, call its function, and record the result.
+
+        After an error the step stays open, unless the error is in `refused` or is the step's own snooze.
+        """
         try:
             yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
@@ -435,7 +448,11 @@ class Steps:
     def name_gather(
         self, given: str | None, children: Sequence[SubmitTask], check: CancelCheck, *, strict: bool
     ) -> Work:
-        """Number a `ctx.gather` now, and return work that results in its name. `strict` forbids changed payloads."""
+        """Choose the name of a `ctx.gather`, and return work that checks the name and results in it.
+
+        The name is chosen before the work runs, so that gathers are numbered in the order of their calls. With
+        `strict`, the children must be equal to those that an earlier attempt has recorded under that name.
+        """
         scope, in_branch = check.scope(self.current), self.is_in_branch()
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:
@@ -472,6 +489,7 @@ class Steps:
 
     @property
     def may_be_in_step(self) -> bool:
+        """Whether the caller is inside a step, or in a thread that a step may have started."""
         # Threads do not inherit `current`, so any running step may have started this one.
         return self.current is not None or (bool(self._running) and current_task() is None)
 

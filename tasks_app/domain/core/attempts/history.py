@@ -21,7 +21,7 @@ PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt who
 
 
 def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
-    """The caller checks the scope."""
+    """Returns the latest reported percentage and message. The caller must check that it may read the task."""
     reported = Attempt.objects.filter(task_id=task_id, progress_percent__isnull=False)
     return reported.order_by("-number").values_list("progress_percent", "progress_message").first()
 
@@ -46,6 +46,7 @@ def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -
 
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
+    """Returns the task ID of each attempt that is in the namespace and in `queue_scope`."""
     started = with_ids(Attempt, attempt_ids)
     rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
     return {

@@ -111,6 +111,7 @@ def _candidates_from_rows(
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the next candidates of the seeks, in claim order, without the `tried` tasks."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
     candidates = key_candidates.read(ledger, seeks, capacity, tried)
@@ -124,7 +125,10 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Like `read`, but may return more tasks than the claim has room for."""
+    """Like `read`, but may return more tasks than the claim has room for.
+
+    Crash isolation uses this to postpone many suspects at once.
+    """
     wider = deepcopy(capacity)
     wider.remaining = _READ_AHEAD_TASKS
     if capacity.urgent_left > 0:
@@ -133,7 +137,10 @@ def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried:
 
 
 def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
-    """Keeps as many tasks of each queue as one seek reads, because beyond that an unread task may belong earlier."""
+    """Keeps only as many tasks of each queue as one seek reads.
+
+    Each seek was read up to a limit. Beyond that many tasks, the merged order could lack one that was not read.
+    """
     first_candidates: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
     for candidate in found:
@@ -153,7 +160,10 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether a queue may have a ready task. Limits are ignored, because only a claim reports that one applies."""
+    """Whether one of the queues may have a ready task.
+
+    Limits are ignored, so that a claim runs and finds out whether one applies. Nothing else reports that.
+    """
     # Bookmarks answer without passing the index's dead rows.
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:

@@ -25,7 +25,11 @@ from tasks_app.states import EventType, Lane, TaskState
 def yield_reservations(
     request: ClaimRequest, reservations: Sequence[AttemptRef], *, free_urgent_slots: int | None
 ) -> list[AttemptRef]:
-    """Returns the reservations that yield to what `request` could claim. `reservations` are in claim order."""
+    """Revokes the reservations that yield to what `request` could claim, and returns them.
+
+    `reservations` are in claim order. `free_urgent_slots` is how many more urgent tasks the worker may take, or None if
+    it keeps no slots for normal ones.
+    """
     if not reservations:
         return []
     yielded = run_transaction(lambda tx: _yield_in(tx, request, reservations, free_urgent_slots))
@@ -36,7 +40,7 @@ def yield_reservations(
 def _yield_in(
     tx: Tx, request: ClaimRequest, reservations: Sequence[AttemptRef], free_urgent_slots: int | None
 ) -> list[AttemptRef]:
-    candidates, room = claimable(tx, request)
+    candidates, room = claimable(tx, request)  # `room` is how many more tasks each queue allows.
     if not candidates:
         return []
     # No SKIP LOCKED: the lowest priority must go first, and could be the row that is skipped.
@@ -65,6 +69,7 @@ def _yield_in(
 
 
 def _yield_one(ledger: Ledger, row: TaskRow) -> None:
+    """Makes the task READY in the lane YIELDED, which claims skip until `visible_at`."""
     jitter = random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
     delay_ms = settings.ORBIT.yield_delay_ms * jitter
     yields = row.yields + 1
@@ -112,5 +117,5 @@ def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -
         room[candidate.queue_id] -= 1
         if resource_ref is not None:
             free_by_key[resource_ref] -= 1
-        priorities.append(-candidate.tier)
+        priorities.append(-candidate.tier)  # Under STRICT, the tier is the negated priority.
     return priorities

@@ -56,11 +56,11 @@ class TaskRow:
     lease_until: int | None
     started_at: int | None
     cancel_requested_at: int | None
-    yields: int
-    yieldable: bool
+    yields: int  # how often its reservation has yielded
+    yieldable: bool  # False once it has yielded `max_yields` times
     replayed_as: str | None
     created_at: int
-    steps: int
+    steps: int  # a value of `Steps`, which summarizes the task's recorded steps
     parent_task_id: str | None
     fairness_key: str | None
     replayed_from: str | None
@@ -69,7 +69,7 @@ class TaskRow:
     retry_on_request: bool | None  # The retry mode ON_REQUEST is stored as NEVER with this flag.
     tags: str | None = None
     sequence_key: str | None = None
-    sequence_continues: bool | None = None
+    sequence_continues: bool | None = None  # whether its sequence goes on if it fails
     first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
     unique_key: str | None = None
     is_debounced: bool | None = None
@@ -111,7 +111,7 @@ class TaskRow:
 
     @property
     def granted_until(self) -> int:
-        """If the task `keeps_place`, this can precede `lease_until`."""
+        """The end of the lease, but at most `stop_by` for a task that `keeps_place`, whose lease can last longer."""
         lease_until = self.lease_until or 0
         lease_may_pass_limits = self.state is TaskState.RUNNING and self.keeps_place
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
@@ -191,11 +191,13 @@ class LockedTasks:
             self.busy = _existing(tx, not_locked)
 
     def running(self, ref: AttemptRef) -> TaskRow | None:
+        """Returns the task if this attempt still runs it with a valid lease, and otherwise None."""
         row = self.rows.get(ref.task_id)
         is_running = row is not None and row.is_held_by(ref, TaskState.RUNNING) and row.has_lease(self._tx.now_us)
         return row if is_running else None
 
     def refusal(self, ref: AttemptRef) -> Result:
+        """Returns the answer for an attempt for which `running` has returned None."""
         return Result(ref.attempt_id, Answer.LOCKED if ref.task_id in self.busy else Answer.LOST)
 
 
@@ -232,6 +234,7 @@ def require_visible(principal: Principal, row: TaskRow | None) -> TaskRow:
 
 
 def require_own(principal: Principal, task_id: str) -> None:
+    """Like `require_visible`, but reads the task's queue itself, without a lock."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     principal.require_queue(first_or_not_found(own.values_list("queue_id", flat=True), NO_SUCH_TASK))
 

@@ -7,6 +7,7 @@ _END_OF_TIME_US = 2**62
 
 
 def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
+    """Returns each application that has a due task, with its earliest `wake_at`."""
     rows = tx.rows(_earliest_sql(tx, f"wake_at <= %s{after_bookmark()}"), [now_us])
     return [(application_id, int(at)) for application_id, at in rows if at is not None]
 

@@ -35,12 +35,12 @@ class Submission:
     actor: Actor | None = None  # for the audit entry; None: the credential
     reason: str | None = None
     operation: Operation = Operation.TASK_SUBMIT  # Each operation has its own idempotency keys.
-    action: Action = Action.TASKS_SUBMIT
+    action: Action = Action.TASKS_SUBMIT  # the permission that the caller needs
     # For a replay: the original's tags. They include inherited ones, so they can exceed the limit of `request`.
     replayed_tags: tuple[str, ...] = ()
     replayed_from: str | None = None
     replayed_parent_id: str | None = None  # the original's parent
-    origin: str | None = None  # see `records/origins.py`
+    origin: str | None = None  # for a replay: the original's origin, which identifies the work (`records/origins.py`)
     plan_id: str | None = None
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
@@ -70,7 +70,7 @@ class Submission:
 
     @property
     def periods_start_at(self) -> int | None:
-        """When its delay and deadline begin."""
+        """The time from which its delay and deadline count, or None if they count from its acceptance."""
         return None if self.from_acceptance else self.enqueued_at
 
 
@@ -82,7 +82,7 @@ class Receipt:
     queue_id: str
     created_at: int
     deduplicated: bool
-    revision: str = "1"
+    revision: str = "1"  # that of a new task, as the API writes it
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,10 @@ Outcome = Accepted | OrbitError
 
 
 class Candidate(NamedTuple):
-    """A checked submission. Its error is reported later, because even an invalid duplicate gets its receipt."""
+    """A submission with the result of its validation.
+
+    The error is raised later, because a duplicate gets its receipt even if it is no longer valid.
+    """
 
     submission: Submission
     validation_error: OrbitError | None

@@ -73,6 +73,7 @@ class CeleryTasks:
         return [options_of(task) for task in all_tasks(self._app).values()]
 
     def register(self, handlers: Handlers) -> None:
+        # Tasks run in child processes, unless the controller's pool has none.
         in_children = self._controller is None or self._controller.has_children
         for name, task in list(all_tasks(self._app).items()):
             options = options_of(task)
@@ -95,7 +96,7 @@ class CeleryTasks:
         set_up_logging(self._app)
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
-        """Entering the context may fork."""
+        """Create the controller, and return the context in which it runs. Entering that may fork."""
         self._controller = ManagedController(self._app, concurrency)
         return self._controller.running()
 
@@ -135,7 +136,10 @@ class CeleryTasks:
 
 
 def wait_for_chord_poll(client: OrbitClient) -> None:
-    """Wait for only one more run of each poll, because its chord may have members that are not due."""
+    """Wait until each `chord_unlock` task that is due soon has run once more.
+
+    It does not wait for the chord to end, because the chord may have members that are not due.
+    """
     ends_at = time.monotonic() + WAIT_SECONDS_MAX
     for poll in list(_due_soon(client)):
         while time.monotonic() < ends_at and not _has_run_since(poll, client.get_task(poll.task_id)):

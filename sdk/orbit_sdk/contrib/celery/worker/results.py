@@ -23,12 +23,15 @@ from orbit_sdk.contrib.celery.messages import JSON, as_text, fits_orbit
 from orbit_sdk.worker.outcomes import Fail
 
 _MARK = "__celery__"
-NOT_KEPT = "INVALID_RESULT"
+NOT_KEPT = "INVALID_RESULT"  # the error code of a task that fails because its result is only a note
 IGNORED = {_MARK: "ignored"}
 
 
 def stored(request: Request, value: object) -> Any:
-    """A result that Orbit cannot keep becomes a note, because it must not fail a task that has worked."""
+    """Return Orbit's copy of a return value.
+
+    A value that Orbit cannot keep becomes a note, because that must not fail a task that has done its work.
+    """
     # A later task needs the value as its argument, even if the result is ignored.
     has_successor = any(request.request_dict.get(name) for name in ("chain", "callbacks", "chord"))
     if value is None or (internals.ignores_result(request) and not has_successor):
@@ -64,6 +67,7 @@ def restored(request: Request, result: Any) -> Any:
 
 
 def require_complete(result: Any) -> None:
+    """Raise Fail for a note. This is for callers that need the value itself, such as an atomic task's commit."""
     match result:
         case {"__celery__": {"omitted": reason}}:
             raise Fail(NOT_KEPT, f"Orbit cannot keep the task's result, which is {reason}")

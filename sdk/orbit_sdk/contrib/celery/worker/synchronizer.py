@@ -111,8 +111,8 @@ class Synchronizer:
         is_behind = has_more_checks or bool(self._batches) or ending_count == ENDINGS_MAX
         # New tasks wait in the outbox behind a mass cancel. This job slows down, so that the relay finishes sooner.
         must_slow_down = bool(self._batches) and revocations.is_relay_behind()
-        # A canceled task counts in its Celery queue's length until its ending is read. So a batch's slow work waits
-        # until no endings are left.
+        # The queue lengths that Celery reports include a canceled task until its ending is read. To correct them soon,
+        # all endings are read before the slow work on a batch begins.
         if ending_count < ENDINGS_MAX:
             self._settle_batch()
         if must_slow_down:
@@ -128,6 +128,7 @@ class Synchronizer:
             pass
 
     def _read_endings(self) -> int:
+        """Handle and confirm one page of endings, and return its length."""
         page = endings.watch(self._client, EndingKind.CELERY, skipped_handlers=self._foreign)
         if page:
             self._handle_endings(page)
@@ -193,6 +194,7 @@ class Synchronizer:
         return handled_task_ids
 
     def _settle_batch(self) -> bool:
+        """Settle the oldest batch, and return whether there was one."""
         if not self._batches:
             return False
         entry_ids, taken_until = self._batches.popleft()
@@ -205,14 +207,17 @@ class Synchronizer:
         return True
 
     def _reference_if_never_begun(self, ending: Ending) -> str | None:
-        """Return the reference in the payload, which alone leads to the delivery of a task that never began."""
+        """Return the reference of the delivery of a task that ended before any attempt linked it.
+
+        Only the task's payload has that reference. A task that has succeeded has had an attempt, so it is not read.
+        """
         if ending.event_type is not EventType.SUCCEEDED:
             with suppress(NotFound):  # The task was pruned.
                 return reference_in(task_with_payload(self._client, ending.task_id).payload)
         return None
 
     def _settle_due(self, stopping: threading.Event) -> bool:
-        """Return whether more checks may be urgent."""
+        """Settle some of the deliveries that are due, and return whether more checks may be urgent."""
         due = Delivery.objects.filter(check_at__lte=time.time()).order_by("check_at").values_list("pk", "check_at")
         # For `is_urgent=True`, Django would write no comparison, and SQLite would not use the index.
         due_checks = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])
@@ -269,7 +274,10 @@ def _schedule_checks(taken_until: float, locked: list[Delivery]) -> list[Deliver
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """Whether it needs no more checks. A sensitive message does, to delete it once Orbit has erased the payload."""
+    """Whether Celery knows of the cancel, so that the delivery needs no check before its retention ends.
+
+    One that stores a sensitive message still needs checks, which delete it once Orbit has erased the payload.
+    """
     return canceled.state == DeliveryState.REVOKED and SECRECY not in (canceled.message or "")
 
 
@@ -343,7 +351,10 @@ class _Batch:
 
 
 def _is_in_canvas(request: Request) -> bool:
-    """Ending such a task may lock a chord's counter or send messages, so it needs its own transaction."""
+    """Whether the task is in a chain or chord.
+
+    Ending such a task may lock a chord's counter or send messages, so it needs its own transaction.
+    """
     return bool(request.request_dict.get("chain") or request.request_dict.get("chord"))
 
 

@@ -73,7 +73,10 @@ def check_celery_app(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.compatibility)
 def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """This includes what only a worker uses, so that the problem shows before a deployment."""
+    """Report an untested Python, and libraries that lack a private name that Orbit uses.
+
+    This includes the names that only a worker uses, so that the problem shows before a deployment.
+    """
     untested = python.untested_version()
     if untested:
         yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
@@ -84,14 +87,14 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(deploy=True)
 def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Only a deployment needs credentials."""
+    """Check each backend's connection settings. This is a deployment check, because only that needs credentials."""
     for alias in orbit_backends():
         yield from orbit_backend(alias).check_connection()
 
 
 @register(Tags.urls)
 def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """These are only warnings, because tasks run without the admin site."""
+    """Check the URLs at which the project includes Orbit's admin site. Tasks run without it, so these only warn."""
     for mount in mounts():
         prefix = "/" + unquote(mount.path).removeprefix(get_script_prefix())
         if not has_project_login():
@@ -123,7 +126,7 @@ def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.database)
 def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """On MySQL and MariaDB, only InnoDB tables are rolled back."""
+    """Warn if Orbit's tables on MySQL or MariaDB do not use InnoDB, the only engine that rolls them back."""
 
     for alias in databases or ():
         if alias == router.db_for_write(OutboxEntry):
@@ -165,7 +168,7 @@ def _check_task_options(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_limited_queues(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """A misspelled name would leave the intended queue without limits."""
+    """Warn about unknown names in QUEUE_LIMITS, because a misspelled one leaves the intended queue without limits."""
     try:
         limited = declared_limits(project.backend.options)
         unknown = limited.keys() - (project.queues or ["default"])
@@ -233,6 +236,7 @@ def _check_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
+    """Build each named schedule, only to report the errors that this raises."""
     builders: list[tuple[str, Callable[[], object]]] = []
     for path, task in project.tasks.items():
         for schedule in options_of(task, project.backend).named_schedules:
@@ -251,7 +255,7 @@ def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """These are only warnings, because a call can set other options."""
+    """Report the default options that Orbit would refuse. These only warn, because a call can set other options."""
 
     for path, task in project.tasks.items():
         try:
@@ -279,7 +283,7 @@ def _check_execution(project: ProjectTasks) -> Iterator[CheckMessage]:
 
 
 def _check_worker(project: ProjectTasks) -> Iterator[CheckMessage]:
-    """These are only warnings, because the web process still works."""
+    """Report what would keep a worker from starting. These only warn, because the web process still works."""
 
     problems = []
     try:

@@ -50,10 +50,12 @@ class OutboxControl:
     def cancel(self, reason: str | None, *, children: bool | None = None) -> Task | None:
         """Cancel the task, and its descendants unless `children` is False. Return the task, or None if left to a relay.
 
-        None for `children` is like True, but Orbit refuses if the whole tree has ended.
+        With `children=None`, Orbit refuses the cancel if the task and all its descendants have ended. With True, it
+        does not.
         """
+        # Several calls can share one task. With `one_call`, the cancel withdraws only this call.
         if children is False:
-            payload = tree_cancels.payload_of(reason, one_call=True, scope="TASK")  # Calls can share a task.
+            payload = tree_cancels.payload_of(reason, one_call=True, scope="TASK")
         else:
             payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=children is None)
         is_autocommit = self._is_autocommit()  # The answer would always be false inside the block below.
@@ -90,6 +92,7 @@ class OutboxControl:
             wake_relay_on_commit(self._alias, command.destination)
 
     def id_in_orbit(self) -> str | None:
+        """Return the task's ID or its reference, or None if the task has not reached Orbit."""
         entry = entries.find(self._reference)
         if entry is None:
             return self._reference
@@ -248,7 +251,8 @@ def store_cancels(tasks: Mapping[str, EntryState | None], payload: tree_cancels.
     shared_values = (encode_text(payload), due_at, now)
     with connection.cursor() as cursor:
         if unsent_ids:
-            # IS TRUE keeps the planner from preferring an index by state to the primary key.
+            # A refused entry becomes PENDING again, so that a relay sends its tombstone. IS TRUE keeps the planner from
+            # preferring an index by state to the primary key.
             cursor.execute(
                 f"UPDATE {by_index(connection, 'PRIMARY')}"
                 " SET state = 'PENDING', canceled_at = %s, updated_at = %s, error_code = '', error_message = ''"

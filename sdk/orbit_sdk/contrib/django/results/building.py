@@ -91,7 +91,10 @@ def new_result(
 def result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
-    """With `must_fit`, an argument that does not fit its type is an error."""
+    """Return a READY result, whose arguments are those of the encoded `call`, converted back to their types.
+
+    With `must_fit`, an argument that does not fit its type is an error.
+    """
     result = OrbitTaskResult(
         task=task,
         id=result_id,
@@ -210,6 +213,7 @@ def _read_earlier_attempts(
 def result_of_entry(
     backend: SendsToOrbit, result_id: str, entry: OutboxEntry, *, refresh: bool = True
 ) -> OrbitTaskResult:
+    """Return the result of an outbox entry. Without `refresh`, a sent entry's task is not read from Orbit."""
     request = decode(entry.request)
     payload = _HIDDEN_PAYLOAD if request.get("sensitive") else request["payload"]
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
@@ -226,7 +230,7 @@ def result_of_entry(
 def result_of_row(
     backend: SendsToOrbit, result_id: str, row: Task, entry: OutboxEntry | None = None
 ) -> OrbitTaskResult:
-    """If there is an `entry`, it must have been sent."""
+    """Return the result of a task in Orbit. `entry` is its sent outbox entry, if it has one."""
     _require_visible(backend, result_id, row.tags)
     if entry is None:
         result = _enqueued_result(backend, result_id, row)
@@ -302,6 +306,7 @@ def read_refusal(result: OrbitTaskResult, entry: OutboxEntry) -> None:
 
 
 def read_state(result: OrbitTaskResult, row: Task) -> None:
+    """Update the result with what `row` itself says. `_read_outcome` adds what only the task's attempts say."""
     result.metadata.update(
         orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
     )
@@ -404,6 +409,7 @@ def _apply_enqueue_values(result: OrbitTaskResult, values: dict[str, Any]) -> No
 def _read_outcome(
     result: OrbitTaskResult, reader: TaskReader, row: Task, known_attempts: list[Attempt] | None = None
 ) -> None:
+    """Update the result with the task's state, and with the start times and errors of its attempts."""
     read_state(result, row)
     if not row.attempts:
         return

@@ -116,6 +116,7 @@ class DevelopmentNode:
         _update_credentials(url=self.url)
 
     def server_command(self) -> tuple[list[str], dict[str, str]]:
+        """Return the program and the environment with which to run a management command of the server."""
         if not development_credentials().exists():
             raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
         # The stack ends an installer that `_server` has started, if this is interrupted.
@@ -134,6 +135,7 @@ class DevelopmentNode:
         }
 
     def _server(self) -> list[str]:
+        """Return the start of the server's command line. This installs the server if none is found."""
         for program in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
             if program.exists():
                 return [str(program)]
@@ -177,7 +179,10 @@ class DevelopmentNode:
             raise ConfigError(f"installing Orbit's server from {origin} failed; see {self._log}.\n{advice}")
 
     def _succeeds(self, command: list[str]) -> bool:
-        """Run the command. Stop signals are deferred until `__exit__` is certain to end the process."""
+        """Run an installer's command, and return whether it has succeeded.
+
+        Stop signals are deferred until its cleanup is registered, so that they cannot leave the process running.
+        """
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:
             process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
@@ -247,4 +252,5 @@ def _how_to_supply_server(folder: Path) -> str:
 
 
 def _server_extra() -> str:
+    """Return the pip extra, in brackets, for the configured database's driver, or "" if none is needed."""
     return server_extras(os.environ.get("ORBIT_DATABASE_URL", ""))

@@ -7,7 +7,8 @@ The child's standard input is its link, over which the two processes exchange li
 3. This process checks that database, and admits the child with an empty line.
 4. The child reports `ready`, and serves until the link is shut down or this process dies.
 
-The child also sends `alive` as a heartbeat, and is killed if it falls silent.
+The child also sends `alive` as a heartbeat, and is killed if it falls silent. It sends `login_refused` if its database
+keeps refusing its credentials, and is then not restarted.
 
 This process owns the listening socket, so the server keeps its port across restarts, and requests that arrive meanwhile
 wait for the new child.
@@ -34,8 +35,8 @@ from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
 READY_POLL_SECONDS = 1.5  # replaces POLL_SECONDS once the server is ready; it sends a heartbeat every second
-STOP_SECONDS_MAX = 45.0
-OUTPUT_SECONDS_MAX = 10.0
+STOP_SECONDS_MAX = 45.0  # for a ready child to stop, before it is killed
+OUTPUT_SECONDS_MAX = 10.0  # for the rest of a child's output, after its exit
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
 LOAD_SECONDS_MAX = 300.0  # until the first heartbeat, which follows the child's imports and precedes its migrations
 
@@ -57,7 +58,8 @@ class NodeProcess:
 
     - `admit(database_id, is_copy, is_restored, obstacles)` raises ConfigError to keep a child from serving.
     - `report` gets messages about the progress of migrations.
-    - `on_login_refused` gets the message of a database that keeps refusing a server that has been ready.
+    - `on_login_refused` gets the database's error message if, after a successful start, the database keeps refusing the
+      server's credentials.
     - `on_output` gets each line of standard error, in place of `log`.
     """
 
@@ -97,7 +99,7 @@ class NodeProcess:
         self._ready_child_lock = threading.Lock()
         self._has_been_ready = False  # whether any child has become ready; `_ready` concerns only the current one
         self._is_login_refused = False
-        self._outcome = ""
+        self._outcome = ""  # how the last child ended, for messages
         # Only this thread starts and awaits a child, so a signal in the main thread cannot leave one behind.
         self._thread = threading.Thread(target=self._supervise, name="orbit-node", daemon=True)
 
@@ -117,8 +119,8 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # The worker has stopped, but some tasks are still running. `process_exit` reports their outcomes to the server
-        # as the process exits, and only then stops the server.
+        # If the worker has stopped while some tasks still run, the server must stay up. `process_exit` reports their
+        # outcomes to it as the process exits, and only then stops it.
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
@@ -183,7 +185,7 @@ class NodeProcess:
         ending = describe_exit(status)
         if status > 0 and self._early_output and not self._has_been_ready:
             return f"{ending}: " + "\n".join(self._early_output)
-        return ending if status < 0 else f"{ending}; see its error above"
+        return ending if status < 0 else f"{ending}; see its error above"  # A negative status means a signal.
 
     def _pass_output(self, child: Child) -> None:
         if child.stderr is None or self._on_output is None:

@@ -51,6 +51,7 @@ def _default_handlers() -> list[logging.Handler]:
 
 
 def _inherited_handlers() -> Iterator[logging.Handler]:
+    """Yield the handlers of the loggers above the tasks' loggers."""
     for name in _LOGGERS:
         logger = logging.getLogger(name)
         while logger.parent is not None:

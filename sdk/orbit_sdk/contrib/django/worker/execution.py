@@ -3,7 +3,7 @@
 The attempt's `TaskResult` predicts, for the signals' receivers, what Orbit will store. It stays RUNNING if the attempt
 does not decide the task, because it raised `Unknown` or lost its lease.
 
-A task's `reconcile` function runs inside the task's middleware too, which `_enter_attempt` applies for it.
+The reconcile functions of a task and of its steps run inside the task's middleware too.
 """
 
 import asyncio
@@ -105,6 +105,7 @@ def _reconciler_for(task: DjangoTask, options: TaskOptions, enter_attempt: Enter
 def _enter_attempt(
     task: DjangoTask, options: TaskOptions, alias: str, middleware: list[Middleware], ctx: Context, payload: Any
 ) -> Iterator[None]:
+    """Enter the task's middleware for a reconcile function. `_call_task` does the same for the task's own function."""
     result = _result_of_attempt(task, alias, ctx, payload)
     context = OrbitTaskContext(task_result=result, _context=ctx)
     with (
@@ -221,6 +222,7 @@ def _copied_arguments(result: OrbitTaskResult) -> Arguments:
     call_types = types_of(result.task)
 
     def copy_argument(value: Any, parameter_name: str, _place: str) -> Any:
+        # `with_choices` restores the members of enums, if the parameter's annotation has any.
         return call_types.with_choices(_copy(value), parameter_name)
 
     return call_types.each(copy_argument, result.args, result.kwargs)
@@ -267,6 +269,8 @@ def _call_task(
 def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
     state = AttemptState(ctx)
     if state.has_steps:
+        # The worker runs this handler in a thread, but the task's own code runs on an event loop. From there, its steps
+        # could not see a transaction that middleware has opened in this thread.
         state.steps.in_coroutine = True
         state.steps.has_outer_transaction = has_own_transaction()
     has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.

@@ -35,6 +35,8 @@ _failed_imports: set[str] = set()
 
 
 class ProjectTasks:
+    """All tasks of one backend: `tasks` has Django's by their paths, and `apps` and `libraries` have the others."""
+
     def __init__(self, alias: str = "default", libraries: list[TaskLibrary] | None = None) -> None:
         self.backend = orbit_backend(alias)
         self.tasks = discover(alias)
@@ -104,7 +106,10 @@ def register(handlers: Handlers, alias: str) -> None:
 
 
 def project_task(row: rows.Task) -> DjangoTask | None:
-    """Any client can submit any handler name, so a module is imported only if the project's own outbox names it."""
+    """Return the Django task that `row` names, or None. Unlike `loaded_task`, this may import its module.
+
+    Any client can submit any handler name, so a module is imported only if the project's own outbox names it.
+    """
     task = loaded_task(row.handler)
     if task is None and outbox_entry(row) is not None:
         try:
@@ -124,6 +129,7 @@ def loaded_task(path: str) -> DjangoTask | None:
 
 
 def outbox_entry(row: rows.Task) -> OutboxEntry | None:
+    """Return the entry from which the task was sent, or None if this project's outbox has none."""
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None

@@ -43,6 +43,7 @@ def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
 
 @contextmanager
 def stop_signals_blocked() -> Iterator[None]:
+    """Block the stop signals in this thread. A process that it starts meanwhile begins with them blocked too."""
     if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
         yield
         return
@@ -54,6 +55,7 @@ def stop_signals_blocked() -> Iterator[None]:
 
 
 def detach_on_fork(channel: _HasDescriptor) -> None:
+    """Register a socket or pipe of the worker that forked processes must not keep open."""
     closed = [other for other in list(_private_channels) if _descriptor(other) < 0]
     _private_channels.difference_update(closed)
     _private_channels.add(channel)

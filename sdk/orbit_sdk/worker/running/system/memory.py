@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 def resident_kib(child_pids: Iterable[int] = ()) -> int:
-    """Without /proc, return this process's peak instead."""
+    """Return the resident memory of this process and the children. Without /proc, return this process's peak."""
     if sys.platform == "win32":
         return 0
     if not os.path.exists("/proc/self/statm"):

@@ -39,7 +39,8 @@ class Command(DatabaseCommand):
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
         if server_arguments[:1] in _WRITE_CREDENTIALS:
-            # Here the site's URL leads to the project, which serves no API. A credentials file must not have it.
+            # These commands would write the site's URL into a credentials file. But that URL leads to the project,
+            # which serves only the admin site and not the API.
             environ = {name: value for name, value in environ.items() if not name.startswith(_SITE_SETTINGS)}
         # The server replaces this process, so that it gets the terminal, the signals and the exit status.
         replace_process([*server, *server_arguments], environ=environ)
